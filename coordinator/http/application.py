@@ -29,6 +29,13 @@ _log = logging.getLogger(__name__)
 _OPEN_PATHS: Final = ("/healthz", "/readyz")
 """Paths that need no token."""
 
+NODES_HEADER: Final = "Outlast-Nodes"
+"""The URLs of the nodes in this node's file, so that a client can go on when those that it was given are gone.
+
+An answer that was passed on has this node's list, too, and not the leader's: the client looks for the URL by which it
+has asked, and the files differ while they are changed.
+"""
+
 _ASKED_BEFORE: Final = {
     "Access-Control-Allow-Methods": "GET, POST",
     "Access-Control-Allow-Headers": "Authorization, Content-Type",
@@ -42,6 +49,7 @@ class Application:
 
     def __init__(self, api: Api, config: NodeConfig) -> None:
         self.config, self.family, self.addresses = config, api.family, api.addresses
+        self.nodes = {NODES_HEADER: ", ".join(peer.url for peer in config.nodes)}
         self.large_work = LargeWork()
         self.routing = Routing([*api.routes(), *api.streams()])
 
@@ -71,7 +79,7 @@ class Call:
     def __init__(self, application: Application, head: Head) -> None:
         self._application, self._head = application, head
         self._shown = application.family.headers_for(head)
-        """Tells browsers whether the page of another node may read the answer."""
+        """Headers of all its answers: whether the page of another node may read them, and where the nodes are."""
         self._refused: Answer | None = None
         if self._shown and head.method == "OPTIONS":
             self._refused = Answer(204, _ASKED_BEFORE)
@@ -100,6 +108,7 @@ class Call:
             # The page itself holds no data. An address is checked with each request, because it expires.
             if path != "/" and not path.startswith(PATHS) and not self._by_address:
                 check_token(head, config.token, config.older_tokens)
+                self._shown = {**self._shown, **self._application.nodes}
         if is_packed(head.headers):
             raise Packed("Content-Encoding: send the body as it is, not compressed")
 

@@ -279,6 +279,7 @@ async def test_every_node_answers_every_call(null: Participant) -> None:
         reply = await follower.submit("stock", key="k", wait="ended")
         assert (reply.status, reply.json["state"]) == (200, "committed")
         assert reply.headers["Outlast-Leader"] == leader.url
+        assert reply.headers.getall("Outlast-Nodes") == [f"{leader.url}, {follower.url}, {third.url}"]
         gid = reply.json["gid"]
         await eventually(lambda: all(node.node.ledger.get(gid) is not None for node in (follower, third)))
         for path in (
