@@ -116,6 +116,7 @@ class Calls:
         data = None if body is None else json_of(body)
         node, failures, distrusted, perhaps_done, cut_off, said = self._nodes.first, 0, 0, False, False, ""
         failed: Failed | None = None
+        shown: Failed | None = None
         budget: Budget | None = None
         while True:
             # A question may be answered where nothing else can be done. A call that waited its `Retry-After` may try.
@@ -131,41 +132,50 @@ class Calls:
                 try_s = min(max(self._try_timeout_s, at_least_s), max(until_s - self.now(), _LEAST_TRY_S))
                 try:
                     if cut_off:
-                        answer = await self._sender.send(self._nodes.urls[node], method, path, data, headers, try_s)
+                        answer = await self._sender.send(node, method, path, data, headers, try_s)
                     else:
                         answer = await self._silences.send(node, method, path, data, headers, try_s)
                     result = _result(answer, read, gone_is_done=gone_is_done)
                 except Failed as error:
                     failed = error
-                except ClientError:
+                except ClientError as error:
                     self._answered(needs, budget)
+                    if not isinstance(error, NotAllowed):
+                        self._nodes.answered(node, answer.leader, answer.nodes)
+                    elif node not in self._nodes.given:
+                        self._nodes.after(node)  # another cluster may have its address by now
                     raise
                 else:
                     self._answered(needs, budget)
-                    self._nodes.answered(node, answer.leader)
+                    self._nodes.answered(node, answer.leader, answer.nodes)
                     return result
+                if failed.answer is not None and _works(failed):
+                    self._nodes.answered(node, None, failed.answer.nodes)
                 perhaps_done = perhaps_done or (failed.done and not harmless)
                 said = said if failed.answer is None else f"; before that a node said: {failed}"
                 cut_off = (cut_off or (failed.gone and failed.done)) and not failed.busy
                 if not harmless:
                     self._note_refusal(failed, needs, node)
                 budget = self.budget if self._adds_load(failed, failures) else None
+            if shown is None or failed.answer is not None or node in self._nodes.given:
+                shown = failed  # that a learned node is gone must not hide what the caller's own have said
+            failures += node in self._nodes.usual  # spares do not make the pauses longer
             if failed.busy:
                 self.retries.put_off += 1
                 budget = self._refusals.returns(needs) or self.budget
             else:
-                node = self._nodes.after(node)
-            failures += 1
+                node = self._nodes.after(node, works=_works(failed))
             distrusted = distrusted + 1 if failed.distrusted else 0
-            if distrusted == len(self._nodes.urls):
+            if distrusted >= len(self._nodes.urls):
                 break  # no pause makes a certificate valid
-            least_s, pause_s = self._rest(failed, failures)
+            least_s, pause_s = self._rest(failed, failures, node)
             left_s = until_s - self.now() - _LEAST_TRY_S
             if left_s <= least_s:
                 break
             if pause_s > 0:
                 await self.sleep(min(pause_s, left_s))
         # The last try may have had no time left for an answer, which an earlier one got.
+        failed = shown or failed
         what = f"{method} {path.partition('?')[0]}: {failed}{said if failed.answer is None else ''}"
         raise _gave_up(what, failed.answer, perhaps_done=perhaps_done, key=key, gid=gid) from failed
 
@@ -195,14 +205,14 @@ class Calls:
         # A node that is not there has no load. One that hangs up may be overloaded, but each node may be asked once.
         return not (failed.gone and (not failed.done or failures + 1 < len(self._nodes.urls)))
 
-    def _rest(self, failed: Failed, failures: int) -> tuple[float, float]:
-        """The pause after a failure: the shortest allowed, and one that spreads calls which failed together."""
+    def _rest(self, failed: Failed, failures: int, node: str) -> tuple[float, float]:
+        """The pause before `node` is asked: the shortest allowed, and one that spreads calls which failed together."""
         if failed.busy:
             return failed.retry_after_s, jittered_s(self._rng, failed.retry_after_s, failures)
-        if failures < len(self._nodes.urls):
+        if failures < len(self._nodes.usual) or node not in self._nodes.usual:
             return 0.0, 0.0  # another node may be able to do it at once
         least_s = min(failed.retry_after_s, BACKOFF_MAX_S)
-        return least_s, least_s + self._pause_s(failures - len(self._nodes.urls))
+        return least_s, least_s + self._pause_s(failures - len(self._nodes.usual))
 
     def _pause_s(self, failures: int) -> float:
         return backoff_s(self._rng, failures)
@@ -218,7 +228,7 @@ class Calls:
             rested = True
         return True
 
-    def _refused(self, needs: frozenset[str], node: int) -> Failed | None:
+    def _refused(self, needs: frozenset[str], node: str) -> Failed | None:
         """The refusal to expect from this node, because another call has just received it."""
         now_s = self.now()
         refusal = self._refusals.of(needs | {_node_name(node)}, now_s)
@@ -227,7 +237,7 @@ class Calls:
         answer = replace(refusal.answer, retry_after_s=refusal.until_s - now_s)
         return Failed(answer.detail, done=False, answer=answer)
 
-    def _note_refusal(self, failed: Failed, needs: frozenset[str], node: int) -> None:
+    def _note_refusal(self, failed: Failed, needs: frozenset[str], node: str) -> None:
         answer, retry_after_s = failed.answer, failed.retry_after_s
         if answer is None or retry_after_s == 0.0:
             return
@@ -242,7 +252,12 @@ class Calls:
         self._refusals.note(about, answer, retry_after_s=retry_after_s, now_s=self.now())
 
 
-def _node_name(node: int) -> str:
+def _works(failed: Failed) -> bool:
+    """Whether the node is in order, and any other one would have answered the same."""
+    return failed.busy or (failed.answer is not None and failed.answer.code in _OF_ONE_REQUEST_CODES)
+
+
+def _node_name(node: str) -> str:
     """The name of a node among `needs`. No participant can have it."""
     return f"node {node}"
 

@@ -19,7 +19,7 @@ A decision to abort is an answer, not an exception; `txn.raise_for_abort()` or `
 Exceptions say whether the request was carried out: `errors.py`. Every call is repeated until it is answered or its
 time is over: `calls.py`.
 
-The client imports nothing of a node, keeps no state but its connections, and belongs to one event loop.
+The client imports nothing of a node, keeps no state but its nodes and connections, and belongs to one event loop.
 """
 
 import os
@@ -75,7 +75,7 @@ _LONGEST_TRY_S: Final = 30.0
 class Client:
     """Sends requests to the nodes at `urls`. Use it as an async context manager; see the module's text.
 
-    token: shown to every node as a bearer token.
+    token: shown to every node as a bearer token; also to those that the given ones name, when these fail: `nodes.py`.
     ca: a file with the authority that issued the nodes' certificates, for https; else the system's are trusted.
     certificate, key: files; shown to nodes that take a client certificate instead of the token.
     try_timeout_s: how long one node may take to answer; above the 3 s within which a node says that it has no leader.

@@ -24,12 +24,16 @@ _CONNECT_TIMEOUT_S: Final = 1.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """The answer of a node. `leader`: the URL of the node to which it passed the request on."""
+    """The answer of a node.
+
+    leader: the URL of the node to which it passed the request on. nodes: the URLs of all that it knows, with commas.
+    """
 
     status: int
     body: Any
     retry_after_s: float | None
     leader: str | None
+    nodes: str = ""
 
     @property
     def code(self) -> str | None:
@@ -146,6 +150,7 @@ class Sender:
                     body=body,
                     retry_after_s=retry_after_s(body, response.headers.get("Retry-After", "")),
                     leader=response.headers.get("Outlast-Leader"),
+                    nodes=response.headers.get("Outlast-Nodes", ""),
                 )
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             gone = isinstance(error, aiohttp.ClientConnectorError)

@@ -34,12 +34,12 @@ class Silences:
     def __init__(self, nodes: Nodes, sender: Sender) -> None:
         self._nodes = nodes
         self._sender = sender
-        self._waiting: dict[asyncio.Timeout, tuple[int, float]] = {}
+        self._waiting: dict[asyncio.Timeout, tuple[str, float]] = {}
         """The tries to end if their nodes no longer lead: each with its node, and when it began."""
-        self._heard_s = [-inf] * len(nodes.urls)
+        self._heard_s: dict[str, float] = {}
         """When each node has answered last."""
-        self._patience_s = [SILENCE_S] * len(nodes.urls)
-        """How long each node may be silent before another one is asked."""
+        self._patience_s: dict[str, float] = {}
+        """How long each node may be silent before another one is asked, if that is not `SILENCE_S`."""
         self._watch: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
@@ -51,7 +51,7 @@ class Silences:
 
     async def send(
         self,
-        node: int,
+        node: str,
         method: str,
         path: str,
         data: bytes | None,
@@ -59,9 +59,8 @@ class Silences:
         timeout_s: float,
     ) -> Answer:
         """The answer of a node. Raises `Failed`, also when another one leads."""
-        url = self._nodes.urls[node]
-        if len(self._nodes.urls) == 1 or timeout_s <= SILENCE_S:
-            return await self._sender.send(url, method, path, data, headers, timeout_s)
+        if len(self._nodes.usual) == 1 or timeout_s <= SILENCE_S:
+            return await self._sender.send(node, method, path, data, headers, timeout_s)
         now_s = asyncio.get_running_loop().time
         limit, began_s = asyncio.timeout(None), now_s()
         try:
@@ -69,13 +68,13 @@ class Silences:
                 self._waiting[limit] = node, began_s
                 if self._watch is None or self._watch.done():
                     self._watch = asyncio.create_task(self._look())
-                answer = await self._sender.send(url, method, path, data, headers, timeout_s)
+                answer = await self._sender.send(node, method, path, data, headers, timeout_s)
             self._heard_s[node] = now_s()
             if now_s() - began_s < SILENCE_S:
-                self._patience_s[node] = SILENCE_S
+                self._patience_s.pop(node, None)
             return answer
         except TimeoutError as error:
-            raise Failed(f"{url} was silent, and another node leads", done=True, gone=True) from error
+            raise Failed(f"{node} was silent, and another node leads", done=True, gone=True) from error
         finally:
             self._waiting.pop(limit, None)
 
@@ -83,10 +82,13 @@ class Silences:
         """Look for silent nodes until nobody waits for an answer."""
         now_s = asyncio.get_running_loop().time
         while self._waiting:
-            since_s: dict[int, float] = {}
+            for kept in (self._heard_s, self._patience_s):
+                for forgotten in kept.keys() - self._nodes.urls:
+                    del kept[forgotten]
+            since_s: dict[str, float] = {}
             for node, began_s in self._waiting.values():  # the oldest first
-                since_s.setdefault(node, max(began_s, self._heard_s[node]))
-            rest_s = min(began_s + self._patience_s[node] for node, began_s in since_s.items()) - now_s()
+                since_s.setdefault(node, max(began_s, self._heard_s.get(node, -inf)))
+            rest_s = min(at_s + self._patience_s.get(node, SILENCE_S) for node, at_s in since_s.items()) - now_s()
             if rest_s > 0:
                 await asyncio.sleep(min(max(rest_s, _LEAST_REST_S), SILENCE_S))  # an answer may end the patience
                 continue
@@ -98,29 +100,29 @@ class Silences:
                 continue
             for node in silent:
                 self._patience_s[node] = 2 * (asked_s - since_s[node])
-            if leader in self._nodes.urls:
-                self._end(silent - {self._nodes.urls.index(leader)})
+            if self._nodes.may_follow(leader):
+                self._end(silent - {leader})
 
-    def _end(self, silent: set[int]) -> None:
+    def _end(self, silent: set[str]) -> None:
         """End all tries at these nodes."""
         for limit, (node, _) in list(self._waiting.items()):
             if node in silent:
                 del self._waiting[limit]
                 limit.reschedule(asyncio.get_running_loop().time())
 
-    async def _leader(self, silent: set[int]) -> str | None:
+    async def _leader(self, silent: set[str]) -> str | None:
         """The URL of the leader, as another node tells; None while none leads, or nobody answers.
 
         It may be one that this client does not know, or empty: whoever answers so will not tell more when asked again.
         """
         told: str | None = None
-        for node in set(range(len(self._nodes.urls))) - silent:
+        for node in [url for url in self._nodes.usual if url not in silent]:
             try:
-                answer = await self._sender.send(self._nodes.urls[node], "GET", "/v1/cluster", None, None, SILENCE_S)
+                answer = await self._sender.send(node, "GET", "/v1/cluster", None, None, SILENCE_S)
             except Failed:
                 continue
             leader = _url_of_leader(answer.body)
-            if leader in self._nodes.urls:
+            if self._nodes.may_follow(leader):
                 return leader
             told = told if leader is None else leader
         return told

@@ -348,7 +348,7 @@ async def test_dead_nodes_are_passed_over_and_the_good_one_is_remembered() -> No
             for _ in range(3):
                 assert (await client.submit([Branch("stock")])).committed
             assert len(nodes.servers[2].heard) == 3
-            assert client._calls._nodes.first == 2
+            assert client._calls._nodes.first == nodes.servers[2].url
             await nodes.servers[0].start()
             await nodes.servers[2].stop()
             assert (await client.submit([Branch("stock")])).committed
@@ -399,7 +399,7 @@ async def test_whatever_one_node_says_the_next_one_is_asked_at_once(raw: bytes |
     async with scripted_nodes(lambda _: raw, each(OK)) as nodes, nodes.client() as client:
         pauses = timeless(client)
         assert (await client.submit([Branch("stock")])).committed
-        assert client._calls._nodes.first == 1
+        assert client._calls._nodes.first == nodes.servers[1].url
         assert pauses == []
 
 
@@ -510,8 +510,8 @@ async def test_the_leader_is_asked_directly_once_it_is_known() -> None:
         assert [len(server.heard) for server in nodes.servers] == [1, 0, 1]
 
 
-async def test_only_nodes_that_it_was_given_are_asked(scripted: ScriptedParticipant) -> None:
-    """Whoever answers could otherwise have the token sent anywhere."""
+async def test_a_leader_that_it_was_not_given_is_not_followed(scripted: ScriptedParticipant) -> None:
+    """A firewall may let the client reach only the nodes that it was given."""
     passed_on = http(200, transaction(), headers={"Outlast-Leader": scripted.url})
     async with scripted_nodes(each(passed_on)) as nodes, nodes.client(token=TOKEN) as client:
         await client.submit([Branch("stock")])
@@ -781,7 +781,7 @@ async def test_the_leader_dies_under_it(null: Server, monkeypatch: pytest.Monkey
         await stopping
         assert len(nodes[1].node.ledger) == 1
         assert (await client.get(txn.gid)).committed
-        assert client._calls._nodes.first == 1
+        assert client._calls._nodes.first == nodes[1].url
 
 
 async def test_results_can_be_compared_and_shown() -> None:
