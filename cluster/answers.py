@@ -129,6 +129,9 @@ NODE: Final[Shape] = {  # what older software says (docs/OPERATIONS.md) lacks wh
             "id": printable,
             "url": _url,
             "understands?": lambda value: value is None or _count(value),
+            "counts?": _flag,
+            "behind?": lambda value: value is None or _count(value),
+            "unreached?": [printable],
             "clock_ahead_s?": _seconds,
             "trouble?": note,
         }

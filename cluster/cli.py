@@ -32,6 +32,7 @@ COMMANDS: Final = {
     "node": ("serve", "run one node until SIGTERM"),
     "participant": ("serve", "serve one participant until SIGTERM"),
     "participants": ("participants", "list, register, move and remove those that take part in transactions"),
+    "members": ("members", "add nodes to a running cluster, remove them, or let one with a lost disk come back"),
     "tx": ("tx", "submit, show, list and abort transactions, and resolve branches by hand"),
     "flow": ("flow", "show all events with one key: who published them, who handled them, and what waits and why"),
     "doctor": ("doctor", "examine a cluster, its participants and their databases, and say what to do"),

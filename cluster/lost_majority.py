@@ -109,21 +109,23 @@ def examine(config: NodeConfig) -> Remains:
 def choose(remains: Sequence[Remains], nodes: int) -> Remains:
     """The one with the most entries known to be committed. Raises `ProcessTrouble`, also if a recovery is not needed.
 
-    nodes: how many the configuration lists. What the folders say goes before it. Where they contradict each other, as
+    nodes: how many the configuration lists. What the folders say goes before it. Where their founders differ, as
     older software allowed, there may be two histories, and a majority of one list is none of the other.
     """
     readable = [each for each in remains if each.log is not None]
     # An older generation may have the longer log, but lacks all that was decided since.
     newest = max((each.generation for each in readable), default=1)
     usable = [each for each in readable if each.generation == newest]
-    voters = [each for each in usable if each.log is not None and each.log.voter]
-    lists = {each.log.members for each in voters if each.log is not None and each.log.members}
+    voters = {each.config.node: each.log for each in usable if each.log is not None and each.log.voter}
+    latest = max(voters.values(), key=lambda log: log.committed, default=None)
+    lists = {latest.members} if latest and latest.named else {log.members for log in voters.values() if log.members}
     if len(lists) == 1:
-        (nodes,) = map(len, lists)
+        (members,) = lists
+        nodes, voters = len(members), {node: log for node, log in voters.items() if node in members}
     if len(lists) < 2 and len(voters) > nodes // 2:
         raise ProcessTrouble(
             f"{len(voters)} of {nodes} nodes have their logs, which is a majority: nothing is lost. Start them, and "
-            "let the others come back with --rejoin (`outlast help OPERATIONS`)"
+            "let the others come back with `outlast members rejoin` (`outlast help OPERATIONS`)"
         )
     if not usable:
         said = "; ".join(each.describe() for each in remains)

@@ -174,7 +174,7 @@ class NodeConfig:
         ids = [peer.id for peer in self.nodes]
         require(len(set(ids)) == len(ids), "two nodes have one id")
         require(self.node in ids, f"node {self.node!r} is not among nodes: {', '.join(ids)}")
-        require(len(ids) % 2 == 1, f"{len(ids)} nodes: an even number survives no more failures than one less")
+        require(len(ids) != 2, "2 nodes: an even number survives no more failures than one less; take 1 or 3")
         taken = [address for peer in self.nodes for address in (peer.api, peer.raft)]
         require(len(set(taken)) == len(taken), "two nodes, or two ports of one, share an address")
         require(1 <= self.generation < 1_000_000, "generation must be a positive number")

@@ -13,11 +13,12 @@ node without a stop, and until its level rises every node can go back to the sof
     level 6   `LASTING_KEYS`, `STARTED_PIVOTS`
     level 7   `TOPICS`
     level 8   `RETRIED_ERRORS`, `HISTORY`
+    level 9   `MEMBERS`
 
 How it rises: each node tells every other, first on each connection, which level it understands; software without levels
-says nothing, and counts as level 1. A leader that is connected to every node, and finds that all understand more than
-the cluster's level, proposes `Raised`: with its `TookOver`, or later. Once that is applied, the leader lets the new
-kinds through. The ledger refuses any that come before, on every node alike.
+says nothing, and counts as level 1. A leader that is connected to every node that counts, and finds that all understand
+more than the cluster's level, proposes `Raised`: with its `TookOver`, or later. Once that is applied, the leader lets
+the new kinds through. The ledger refuses any that come before, on every node alike.
 
 To add a kind of entry, a field or a protocol: give it a level here (tests demand it), the newest one as long as that
 has not been released, else a new one; call `ClusterLevel.require` where it would be proposed. A field goes to the end
@@ -62,7 +63,7 @@ from .protocol.record import Record
 from .reading.names import valid_name, valid_participant
 
 OLDEST: Final = 1
-NEWEST: Final = 8
+NEWEST: Final = 9
 """The highest level that this software understands."""
 
 COMPRESSED_RESULTS: Final = 3
@@ -91,6 +92,9 @@ RETRIED_ERRORS: Final = 8
 
 HISTORY: Final = 8
 """From here on ended transactions are kept for people to look at, after they have left the table."""
+
+MEMBERS: Final = 9
+"""From here on the log says which nodes count, and that can change (`cluster/replication/counting.py`)."""
 
 ENTRY_LEVELS: Final[Mapping[type, int]] = {
     TookOver: 1,

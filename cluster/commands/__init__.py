@@ -10,6 +10,6 @@
     copies    `outlast backup`, `outlast restore`
     init      `outlast init`;  project  the files that it writes
     manual    `outlast help`
-    completion, certs, chaos, compare, demo, doctor, participants, recover   the commands of these names
+    completion, certs, chaos, compare, demo, doctor, members, participants, recover   the commands of these names
     nodes     the options that name the nodes to ask;  options  other options that several commands share
 """

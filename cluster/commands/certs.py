@@ -1,6 +1,7 @@
 """`outlast certs`: makes a cluster's authority, its certificates and its configuration, and says where to put them."""
 
 import argparse
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -46,7 +47,7 @@ def certs_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument("--cluster", metavar="NAME", help="the name of the cluster; needed to make an authority")
     for option, metavar, text in (
         ("--node", "ID=HOST,...", "a node, and where it is reached"),
-        ("--add-node", "ID=HOST,...", "the same, of an authority that must be there"),
+        ("--add-node", "ID=HOST,...", "the same for a further node, whose row goes into node.toml"),
         ("--client", "NAME", "a client that shows it instead of the token"),
         ("--participant", "NAME=HOST,...", "a participant's server, and where it is reached"),
     ):
@@ -100,6 +101,8 @@ def _make(arguments: argparse.Namespace, folder: Path) -> tuple[bool, Authority,
     files = authority.issue(wanted, days=arguments.days, renew=arguments.renew)
     if makes:
         _write_settings(folder / "node.toml", authority.cluster, [_wanted(Kind.NODE, text) for text in arguments.node])
+    elif (folder / "node.toml").exists():
+        _add_rows(folder / "node.toml", [_wanted(Kind.NODE, text) for text in arguments.add_node])
     for name in (
         ("token", "secret", "participant-token") if makes else ("participant-token",) * bool(arguments.participant)
     ):
@@ -116,11 +119,20 @@ def _wanted(kind: Kind, text: str) -> Wanted:
 def _write_settings(file: Path, cluster: str, nodes: Sequence[Wanted]) -> None:
     """The configuration of all nodes, on the ports that the documents use."""
     listen = "::" if any(":" in node.hosts[0] for node in nodes) else "0.0.0.0"
-    text = _SETTINGS.format(cluster=cluster, listen=listen)
-    for node in nodes:
-        api, raft = (joined(node.hosts[0], port) for port in (API_PORT, RAFT_PORT))
-        text += f'\n[[nodes]]\nid = "{node.name}"\napi = "{api}"\nraft = "{raft}"\n'
-    make_file(file, text)
+    make_file(file, _SETTINGS.format(cluster=cluster, listen=listen) + "".join(map(_row, nodes)))
+
+
+def _add_rows(file: Path, nodes: Sequence[Wanted]) -> None:
+    """Append the rows of those nodes that the file lacks."""
+    there = file.read_bytes()
+    if rows := [_row(node) for node in nodes if not re.search(rf"""\bid *= *["']{node.name}["']""".encode(), there)]:
+        with file.open("a") as out:
+            out.writelines(rows)
+
+
+def _row(node: Wanted) -> str:
+    api, raft = (joined(node.hosts[0], port) for port in (API_PORT, RAFT_PORT))
+    return f'\n[[nodes]]\nid = "{node.name}"\napi = "{api}"\nraft = "{raft}"\n'
 
 
 def _explain(
@@ -144,6 +156,8 @@ def _explain(
         shared = "node.toml, ca.pem, token, participant-token, secret"
         print(f"\nCopy {shared}, and its own .pem and .key, to each node's machine. There:")
         print(f"  OUTLAST_NODE={nodes[0]} outlast node --config node.toml")
+    if arguments.add_node:
+        print("The other nodes need the new rows of node.toml, too, and a restart (`outlast help OPERATIONS`).")
     if token is not None:
         print("\nCommands and clients: outlast tx list --url https://HOST:7001 --ca ca.pem --token-file token")
     if arguments.client:

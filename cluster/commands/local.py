@@ -12,14 +12,16 @@ from typing import Any, Final
 
 from ...coordinator.serving.printing import say
 from ...participants.argument_types import a_port
-from ..answers import NODE, checked
-from ..calls import Caller
+from ..answers import NODE, Refusal, checked
+from ..calls import Caller, Unreachable
 from ..local.cluster import Leader, LocalCluster, NotRunning, ProcessTrouble, Service, register
-from ..local.layout import Running, certify_services, read_layout, read_running
+from ..local.layout import MOST_NODES, Running, certify_services, read_layout, read_running
+from ..local.leaders import STATUS_S
 from ..local.moved_participant import tell_of_move
 from ..local.ports import free_ports
 from ..local.process import Identity, Process
 from ..terminal import FAILED, INTERRUPTED, OK, complain, print_json
+from .members import counting, remarks, summary
 from .nodes import add_nodes, names_nodes, with_nodes
 from .options import (
     DEFAULT_DATA,
@@ -87,8 +89,8 @@ def _port(text: str) -> int:
 
 def _odd(text: str) -> int:
     number = a_count(text)
-    if number % 2 == 0 or number > 9:
-        raise argparse.ArgumentTypeError(f"{text} is not an odd number from 1 to 9")
+    if number % 2 == 0 or number > MOST_NODES:
+        raise argparse.ArgumentTypeError(f"{text} is not an odd number from 1 to {MOST_NODES}")
     return number
 
 
@@ -215,6 +217,7 @@ async def _keep(cluster: LocalCluster, data: Path) -> None:
     mine = Identity.mine()
     while True:
         await asyncio.sleep(_LOOK_S)
+        known = {*cluster.nodes, *cluster.services}
         running = await cluster.note_deaths()
         if running is None or running.down or running.owner != mine:
             say("stopped by `outlast down`", on_stderr=True)
@@ -223,7 +226,7 @@ async def _keep(cluster: LocalCluster, data: Path) -> None:
         for name in sorted(alive - now):
             say(f"{name} has ended; start it again with `outlast start {name}{_where(data)}`", on_stderr=True)
         for name in sorted(now - alive):
-            say(f"{name} runs again", on_stderr=True)
+            say(f"{name} runs again" if name in known else f"{name} runs", on_stderr=True)
         alive = now
 
 
@@ -268,14 +271,33 @@ async def _status_from_afar(arguments: argparse.Namespace, caller: Caller) -> in
         if says["ready"] or time.monotonic() > until_s:
             break
         await asyncio.sleep(_LOOK_S)
+    if says["leader"] not in (None, says["node"]):
+        await _add_behind(says, caller)
     if arguments.json:
         print_json(says)
     else:
         print(f"cluster {says['cluster']}, " + ("no leader" if says["leader"] is None else f"{says['leader']} leads"))
         for row in says["nodes"]:
             state = row.get("role") if row.get("reachable", True) else f"not reached by {says['node']}"
-            print(f"  {row['id']:<12}{row['url']:<34}{state}" + (f"; {row['trouble']}" if row.get("trouble") else ""))
+            notes = "".join(f"; {note}" for note in (*remarks(row, says), row.get("trouble")) if note)
+            print(f"  {row['id']:<12}{row['url']:<34}{state}{notes}")
+        _show_summary(says)
     return OK if says["ready"] else complain(f"{says['node']} is not ready yet; ask again in a second", FAILED)
+
+
+async def _add_behind(says: dict[str, Any], caller: Caller) -> None:
+    """Add to a follower's rows what only the leader knows. It stays unknown if that is gone, or of older software."""
+    with contextlib.suppress(Unreachable, Refusal):
+        answer = await caller.anywhere("GET", "/v1/members", within_s=STATUS_S)
+        behind = {row["id"]: row.get("behind") for row in checked(answer, NODE, "a list of members")["nodes"]}
+        for row in says["nodes"]:
+            row["behind"] = behind.get(row["id"])
+
+
+def _show_summary(says: dict[str, Any]) -> None:
+    """Say how many nodes count, unless all do, as usual."""
+    if len(counting(says)) < len(says["nodes"]) or len(says["nodes"]) % 2 == 0:
+        print(f"  {summary(says)}")
 
 
 async def _status(arguments: argparse.Namespace) -> int:
@@ -283,6 +305,10 @@ async def _status(arguments: argparse.Namespace) -> int:
     leader = await _leader(cluster, arguments.wait)
     answers = await asyncio.gather(*(_ask(cluster, node) for node in cluster.nodes))
     level = max((answer.get("level", 1) for answer in answers if answer is not None), default=None)
+    # The leader knows best who counts; without one, a node that has its log.
+    views = sorted(filter(None, answers), key=lambda says: (says["role"] != "leader", says["role"] == "joining"))
+    view = views[0] if views else {"nodes": [{"id": node} for node in cluster.nodes]}
+    seen = {row["id"]: row for row in view["nodes"]}
     rows: list[dict[str, Any]] = []
     for node, answer in zip(cluster.nodes, answers, strict=True):
         process = cluster.process(node)
@@ -293,6 +319,8 @@ async def _status(arguments: argparse.Namespace) -> int:
                 "pid": process.pid,
                 "state": "stopped" if not process.alive else "paused" if process.paused else "running",
                 "role": None if answer is None else answer.get("role"),
+                "counts": node in counting(view),
+                "behind": seen.get(node, {}).get("behind"),
                 "epoch": None if answer is None else answer.get("epoch"),
                 "in_flight": None if answer is None else answer.get("in_flight"),
                 "understands": None if answer is None else _understands(answer),
@@ -318,15 +346,16 @@ async def _status(arguments: argparse.Namespace) -> int:
         for row in rows:
             role = row["role"] or ("does not answer" if row["state"] == "running" else "")
             detail = f"epoch {row['epoch']}, {row['in_flight']} in flight" if row["role"] else ""
-            detail += f"; {row['trouble']}" if row["trouble"] else ""
+            detail = "; ".join(filter(None, (detail, *remarks(seen.get(row["id"], row), view), row["trouble"])))
             print(f"  {row['id']:<12}{row['url']:<24}{_state(row):<22} {role:<10}{detail}".rstrip())
         for row in services:
             print(f"  {row['id']:<12}{row['url']:<24}{_state(row)}")
+        _show_summary(view)
         said = {row["id"]: row["understands"] for row in rows if row["understands"] is not None}
         if len({level, *said.values()}) > 1:
             each = ", ".join(f"{node} understands {understood}" for node, understood in said.items())
             print(f"  the cluster works at level {level}; {each}")
-    return _judge(cluster, leader, arguments.data)
+    return _judge(cluster, counting(view), leader, arguments.data)
 
 
 def _understands(answer: dict[str, Any]) -> int:
@@ -339,22 +368,22 @@ def _own(answer: dict[str, Any]) -> dict[str, Any]:
     return next((row for row in answer["nodes"] if row["id"] == answer["node"]), {})
 
 
-def _judge(cluster: LocalCluster, leader: Leader | None, data: Path) -> int:
+def _judge(cluster: LocalCluster, members: list[str], leader: Leader | None, data: Path) -> int:
     """The exit status: success when transactions can be decided."""
-    running, needed = cluster.running, len(cluster.nodes) // 2 + 1
-    if not running:
+    running, needed = [node for node in cluster.running if node in members], len(members) // 2 + 1
+    if not cluster.running:
         raise NotRunning(f"no node runs; start them with `outlast up --data {shlex.quote(str(data))}`")
     if len(running) < needed:
         # The former leader may not have noticed yet.
-        down = next(node for node in cluster.nodes if node not in running)
+        down = next(node for node in members if node not in running)
         hint = f"start one with `outlast start {down} --data {shlex.quote(str(data))}`"
-        return complain(f"{needed} of {len(cluster.nodes)} nodes are needed, {len(running)} runs; {hint}", FAILED)
+        return complain(f"{needed} of {len(members)} nodes are needed, {len(running)} runs; {hint}", FAILED)
     return OK if leader is not None else complain("there is no leader yet; ask again in a second", FAILED)
 
 
 async def _leader(cluster: LocalCluster, wait_s: float) -> Leader | None:
     """The leader, or the one elected within `wait_s`: right after a kill the other nodes still have to elect one."""
-    if len(cluster.running) <= len(cluster.nodes) // 2:
+    if len(cluster.running) < min(2, len(cluster.nodes)):  # of many nodes, as few as three may count
         return await cluster.leader()
     with contextlib.suppress(ProcessTrouble):  # None says that there is no leader
         return await cluster.wait_for_leader(within_s=wait_s)

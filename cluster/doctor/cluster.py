@@ -232,7 +232,7 @@ def judge(facts: ClusterFacts, report: Report, *, limit_s: float) -> None:
 
 def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
     said = [node.says for node in facts.nodes if node.says is not None]
-    size = max((len(says["nodes"]) for says in said), default=len(facts.nodes))
+    size = max((sum(row.get("counts", True) for row in says["nodes"]) for says in said), default=len(facts.nodes))
     majority = size // 2 + 1
     if facts.leader is None:
         is_new = {says["role"] for says in said} == {"joining"}
@@ -263,7 +263,7 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
             Severity.WARNING,
             "node_down",
             f"it does not answer: {node.trouble}; the cluster works as long as {majority} of {size} nodes do",
-            "start it again on its data; if its disk is lost, start it once with --rejoin",
+            "start it again on its data; if its disk is lost, start it empty, and type `outlast members rejoin`",
         )
     yield from _clocks(said)
     yield from _levels(said)
@@ -286,9 +286,9 @@ def _node(says: Mapping[str, Any]) -> Iterable[Finding]:
             Severity.CRITICAL,
             "node_trouble",
             f"it takes no part: {says['trouble']}",
-            "see `outlast help OPERATIONS`; once there is room on its disk, it goes on by itself",
+            "see `outlast help OPERATIONS`; after a full disk, it goes on by itself once there is room",
         )
-    if says["role"] == "joining":
+    elif says["role"] == "joining":
         yield finding(
             where,
             Severity.WARNING,

@@ -1,7 +1,7 @@
 """Runs a cluster on this machine.
 
     cluster            starts, stops, kills and pauses the nodes;  leaders  finds the one that leads
-    layout             the files of a cluster's folder
+    layout             the files of a cluster's folder;  growth  gives a running cluster further nodes
     process            one process;  starting  waits until it listens, and is accepted
     end_with_owner     ends a process when the one that started it is gone
     service            a participant as a process

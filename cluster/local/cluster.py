@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from ...coordinator.config import NodeConfig, split_address
 from ..calls import Caller
-from ..replication.voter_status import counts
+from ..replication.marker import counts
 from .layout import (
     Row,
     Running,
@@ -48,7 +48,7 @@ from .process import (
     stop_all,
 )
 from .service import Service, register
-from .starting import accepted, listening, require_alive
+from .starting import listening, require_accepted, require_alive
 
 __all__ = [
     "AlreadyRunning",
@@ -191,7 +191,7 @@ class LocalCluster:
 
     def _take(self, configs: Sequence[NodeConfig]) -> None:
         self._configs = {config.node: config for config in configs}
-        for node in self._configs:
+        for node in (node for node in self._configs if node not in self._nodes):
             folder = self.data / node
             program = Program(
                 module="outlast.cluster.cli",
@@ -213,7 +213,13 @@ class LocalCluster:
     def _is_ours(self, running: Running) -> bool:
         return self._owner == (running.owner if running.owner is not None and running.owner.alive else None)
 
+    def read_nodes(self) -> None:
+        """Read the nodes' files again, because there are more of them. Raises `ProcessTrouble`."""
+        self._take(read_layout(self.data) or self.configs)
+
     def _adopt(self, running: Running) -> None:
+        if self._nodes and any(row.id not in self._nodes for row in running.nodes):
+            self.read_nodes()
         for row in running.nodes:
             if row.id in self._nodes:
                 self._nodes[row.id].adopt(row.identity)
@@ -365,16 +371,18 @@ class LocalCluster:
 
     # -------------------------------------------------------------------------------------------- one node
 
-    async def start_node(self, node: str, *, rejoin: bool = False) -> None:
+    async def start_node(self, node: str, *, rejoin: bool = False, accepted: bool = True) -> None:
         """Start a node that is not running, on its data; on return its API listens, majority or not.
 
-        rejoin: its data is lost, and it comes back empty. A node that starts empty then knows, unless it is alone,
-        whether the others accept it: they refuse one that they know, and that was started without `rejoin`.
+        rejoin: its data is lost, and it comes back empty. accepted: a node that starts empty also knows on return,
+        unless it is alone, whether the others accept it. Without `rejoin`, one that they know runs, and waits.
 
-        Raises `KeyError`, and `ProcessTrouble` when it runs, a port is in use, or it ends.
+        Raises `KeyError`, and `ProcessTrouble` when it runs, a port is in use, or it ends or waits.
         """
         process = self.process(node)
         is_empty = len(self.nodes) > 1 and not counts(self._configs[node].data / "log")
+        if rejoin and is_empty and (await self.status(node) or {}).get("trouble"):
+            await self.stop_node(node)  # it waits to be told just that
         async with locked(self.data):
             self.refresh()
             if not process.alive:
@@ -382,9 +390,9 @@ class LocalCluster:
             process.spawn(*(["--rejoin"] if rejoin else []))
             self._save()
         await self._ready(node)
-        if rejoin or is_empty:
+        if accepted and (rejoin or is_empty):
             async with self.caller() as caller:
-                await accepted(process, self.url(node), caller, rejoin=rejoin)
+                await require_accepted(process, self.url(node), caller, rejoin=rejoin)
 
     async def _ready(self, *nodes: str) -> None:
         await listening({self.process(node): f"{self.url(node)}/healthz" for node in nodes}, ca=self.ca)

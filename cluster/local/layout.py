@@ -3,6 +3,7 @@
 ```
 DIR/cluster.json     the running processes; kept current, replaced as a whole, read by anyone
 DIR/lock             held while the above is being changed
+DIR/growing          held while nodes are being added
 DIR/tls/             with TLS: authority, certificates, keys and tokens; see `certificates.py`
 DIR/n1/node.toml     settings of a node, the cluster's secret among them: mode 0600
 DIR/n1/data/         the node's data
@@ -20,6 +21,7 @@ import reprlib
 import secrets
 import string
 import time
+import tomllib
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -28,6 +30,8 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from ...coordinator.config import ConfigError, NodeConfig, Peer
+from ...coordinator.reading.files import text_in
+from ...coordinator.reading.names import valid_name
 from ..certificates import Authority, CertificateTrouble, Kind, Wanted, make_secret
 from .ports import HOST, consecutive_ports, free_ports
 from .process import Identity, ProcessTrouble
@@ -40,6 +44,9 @@ LOOPBACK: Final = (HOST, "localhost")
 
 _FORMER: Final = frozenset({"participants", "cluster"})
 """Packages that `cluster.json` may still name as they were once called, without `outlast.`."""
+
+MOST_NODES: Final = 9
+"""A local cluster has at most so many nodes."""
 
 _LOCK_S: Final = 5.0
 """The lock is held at most for as long as it takes to start processes, without waiting for them."""
@@ -162,12 +169,12 @@ def _write_whole(path: Path, text: str, mode: int) -> None:
 
 
 @asynccontextmanager
-async def locked(data: Path) -> AsyncIterator[None]:
+async def locked(data: Path, name: str = "lock") -> AsyncIterator[None]:
     """Hold the folder's lock. Raises `ProcessTrouble` when another process keeps it too long.
 
     The lock is the kernel's, and goes with its holder however that ends; the file only gives it a place.
     """
-    handle = os.open(data / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    handle = os.open(data / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         deadline_s = time.monotonic() + _LOCK_S
         while True:
@@ -205,12 +212,12 @@ def lay_out(
     first = found[0]
     if tls and first.tls is None:
         raise ProcessTrouble(f"{data} holds a cluster without TLS; leave --tls away, or use another --data")
-    if len(first.nodes) != nodes:
-        raise ProcessTrouble(f"{data} holds a cluster of {len(first.nodes)}, not {nodes}; use another --data")
+    if len(found) != nodes:
+        raise ProcessTrouble(f"{data} holds a cluster of {len(found)}, not {nodes}; use another --data")
     if name is not None and name != first.cluster:
         raise ProcessTrouble(f"{data} holds the cluster {first.cluster}, not {name}; use another --data")
     ports = [int(peer.api.rpartition(":")[2]) for peer in first.nodes]
-    if port is not None and ports != consecutive_ports(port, nodes):
+    if port is not None and ports[0] != port:
         raise ProcessTrouble(
             f"{data} holds a cluster on ports {', '.join(map(str, ports))}, and a cluster keeps its ports; "
             "leave --port away, or use another --data"
@@ -227,7 +234,7 @@ def read_layout(data: Path) -> tuple[NodeConfig, ...]:
         raise ProcessTrouble(f"{error}; repair it, or use another --data") from error
     if not configs:
         return ()
-    peers = next(iter(configs.values())).nodes
+    peers = max((config.nodes for config in configs.values()), key=len)  # `add_rows` may have been interrupted
     missing = [peer.id for peer in peers if peer.id not in configs]
     if missing and not any((file.parent / "data").exists() for file in files):
         return ()  # its creation was interrupted, and no node has ever run on it
@@ -264,6 +271,43 @@ def _make_layout(
     return found
 
 
+def require_room(configs: Sequence[NodeConfig], nodes: Sequence[str]) -> None:
+    """Raise `ProcessTrouble` unless these can be nodes beside those that there are."""
+    known = {config.node for config in configs}
+    if len(known) == 1 and set(nodes) - known:
+        raise ProcessTrouble("a cluster of one node grows only by a backup and a restore (`outlast help OPERATIONS`)")
+    if len(known.union(nodes)) > MOST_NODES:
+        raise ProcessTrouble(f"a local cluster has at most {MOST_NODES} nodes; nothing was changed")
+    for node in set(nodes) - known:
+        # Other names might be those of services, whose folders lie beside those of the nodes.
+        if not (valid_name(node) and node[0] == "n" and node[1:].isdigit()):
+            raise ProcessTrouble(f"{node!r} is no name for a local node: the next is n{len(known) + 1}")
+
+
+def add_rows(data: Path, nodes: Sequence[str]) -> None:
+    """Give each of these nodes a folder unless it has one, and every file the rows of all. Raises `ProcessTrouble`.
+
+    A node's own file is written before any other names it, so the folder can be read whenever this is interrupted.
+    """
+    for node in nodes:
+        configs = read_layout(data)
+        first, peers = configs[0], [config.me for config in configs]
+        if node not in {peer.id for peer in peers}:
+            api, raft = free_ports(2)
+            peers.append(Peer(id=node, api=f"{HOST}:{api}", raft=f"{HOST}:{raft}"))
+            if first.tls is not None:
+                _certify(data / "tls", Kind.NODE, [node])
+            settings = tomllib.loads(text_in(data / first.node / "node.toml"))
+            sections = {name: rows for name, rows in settings.items() if name in ("limits", "timing", "compatibility")}
+            text = _toml(first.cluster, peers[-1], peers, first.secret, sections, tls=first.tls is not None)
+            (data / node).mkdir(exist_ok=True, mode=0o700)
+            _write_whole(data / node / "node.toml", f"generation = {first.generation}\n{text}", 0o600)
+        for config in configs:
+            path = data / config.node / "node.toml"
+            if lacking := [peer for peer in peers if peer.id not in {row.id for row in config.nodes}]:
+                _write_whole(path, text_in(path) + _rows(lacking), 0o600)
+
+
 def _new_name() -> str:
     return "local-" + "".join(secrets.choice(string.ascii_lowercase) for _ in range(4))
 
@@ -287,12 +331,12 @@ def _make_certificates(folder: Path, nodes: int, name: str | None) -> str:
 
 def certify_services(data: Path, names: Sequence[str]) -> None:
     """Certificates for participants on loopback that have none yet. Raises `ProcessTrouble`."""
-    folder = data / "tls"
-    wanted = [
-        Wanted(kind=Kind.PARTICIPANT, name=name, hosts=LOOPBACK)
-        for name in names
-        if not (folder / f"{Kind.PARTICIPANT.file(name)}.pem").exists()
-    ]
+    _certify(data / "tls", Kind.PARTICIPANT, names)
+
+
+def _certify(folder: Path, kind: Kind, names: Sequence[str]) -> None:
+    wanted = [Wanted(kind=kind, name=name, hosts=LOOPBACK) for name in names]
+    wanted = [each for each in wanted if not (folder / f"{kind.file(each.name)}.pem").exists()]
     try:
         Authority.open(folder).issue(wanted)
     except CertificateTrouble as error:
@@ -321,6 +365,8 @@ def _toml(cluster: str, node: Peer, peers: list[Peer], secret: str, settings: Se
         ]
     for section, values in settings.items():
         lines += ["", f"[{section}]", *(f"{key} = {value}" for key, value in values.items())]
-    for peer in peers:
-        lines += ["", "[[nodes]]", f'id = "{peer.id}"', f'api = "{peer.api}"', f'raft = "{peer.raft}"']
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines) + "\n" + _rows(peers)
+
+
+def _rows(peers: Sequence[Peer]) -> str:
+    return "".join(f'\n[[nodes]]\nid = "{peer.id}"\napi = "{peer.api}"\nraft = "{peer.raft}"\n' for peer in peers)

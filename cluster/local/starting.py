@@ -62,10 +62,10 @@ async def listening(started: Mapping[Process, str], *, ca: Path | None = None) -
         telling.cancel()
 
 
-async def accepted(process: Process, url: str, caller: Caller, *, rejoin: bool) -> None:
+async def require_accepted(process: Process, url: str, caller: Caller, *, rejoin: bool) -> None:
     """Return when the other nodes accept one that was started empty, or do not answer in time.
 
-    Raises `ProcessTrouble` when it has ended.
+    Raises `ProcessTrouble` when it has ended, or waits to be told that its disk is lost.
     """
     deadline_s = time.monotonic() + ACCEPTED_S
     while time.monotonic() < deadline_s:
@@ -74,6 +74,8 @@ async def accepted(process: Process, url: str, caller: Caller, *, rejoin: bool) 
         role = None if answer is None else answer.get("role")
         if role == "joining" and rejoin:
             return
+        if answer is not None and role == "joining" and answer.get("trouble"):
+            raise ProcessTrouble(f"{process.name} waits: {answer['trouble']}")
         if answer is not None and role != "joining" and answer.get("ready"):
             return
         await asyncio.sleep(_LOOK_S)

@@ -10,7 +10,8 @@ Nothing in this package knows what a transaction is, and it imports nothing of o
 | `followers.py` | sends a leader's log to its followers |
 | `proposals.py` | keeps the proposals that have no answer yet |
 | `succession.py` | changes the leader without an election timeout |
-| `membership.py` | lets a node become a voter, by the rules of `voter_status.py` |
+| `membership.py` | lets a node become a voter, by the rules of `voter_status.py`; `marker.py` stores that |
+| `counting.py` | says which nodes count, by the log; `reconfiguration.py` decides when that may change |
 | `guard.py` | checks messages before pysyncobj gets them, so that nothing acknowledged is lost |
 | `transport.py` | keeps a connection to each other node |
 | `link.py` | authenticates the other end of one connection, and reads its frames |

@@ -33,6 +33,10 @@ class Leader(LogView, Protocol):
         """Whether there is a connection to `peer`."""
         ...
 
+    def last_for(self, peer: Any) -> int:
+        """Up to where `peer` may be sent the log."""
+        ...
+
 
 @dataclass(slots=True, kw_only=True)
 class _Outstanding:
@@ -80,6 +84,8 @@ class Followers:
         self._standing = standing
         self._settings = settings
         self._outstanding: dict[str, _Outstanding] = {}
+        self._progress: dict[str, int] = {}
+        """Up to where nodes hold the log whose acknowledgements do not count yet."""
         self._told_commit: dict[str, int] = {}
         self._spoken_s: dict[str, float] = {}
         """When this leader last sent `append_entries`, even an empty one. (Other messages are no heartbeats.)"""
@@ -96,6 +102,14 @@ class Followers:
     def match_index(self, peer: Any) -> int:
         """Up to where this follower is known to hold the leader's log."""
         return self._match_index.get(peer, 0)
+
+    def holds(self, peer: Any) -> int:
+        """The same for people: also of one that is joining, and not what it held before it lost its disk."""
+        return self._progress.get(peer.id, 0) if self._standing.is_joining(peer.id) else self.match_index(peer)
+
+    def answers(self, peer: Any, now_s: float) -> bool:
+        """Whether it has acknowledged anything in this term, and has answered recently."""
+        return self.match_index(peer) > 0 and self._answered_s[peer] > now_s - self._settings.leader_fallback_s
 
     def acknowledged(self, peer: Any, message: Message, now_s: float) -> None:
         """Handle an acknowledgement. pysyncobj would send entries again, and count nodes that do not count yet."""
@@ -120,6 +134,7 @@ class Followers:
 
     def progressed(self, peer: Any, message: Message) -> None:
         """A node whose acknowledgements do not count has received what it was sent."""
+        self._progress[peer.id] = message["next_node_idx"] - 1
         outstanding = self._outstanding.get(peer.id)
         if outstanding is not None and message["next_node_idx"] > outstanding.last:
             del self._outstanding[peer.id]
@@ -153,6 +168,7 @@ class Followers:
     def disconnected(self, peer: Any) -> None:
         """There is none any more."""
         # The answer to the next heartbeat shows whether it arrived.
+        self._progress.pop(peer.id, None)
         self._outstanding.pop(peer.id, None)
 
     # What they are sent.
@@ -162,11 +178,13 @@ class Followers:
 
         One that needs a snapshot is not among them: it gets heartbeats, and pieces.
         """
-        next_index, first, last = self._next_index, self._log.base, self._log.last
+        next_index, first, leader = self._next_index, self._log.base, self._leader
         return [
             peer
             for peer in self._peers
-            if peer.id not in self._outstanding and first < next_index[peer] <= last and self._leader.is_connected(peer)
+            if peer.id not in self._outstanding
+            and first < next_index[peer] <= leader.last_for(peer)
+            and leader.is_connected(peer)
         ]
 
     def send_new(self, now_s: float) -> None:
@@ -219,7 +237,7 @@ class Followers:
             leader.catch_up.needed(peer.id, leader.term)
             previous = first  # it will deny that it has the entry, which is a sign of life; if it has it, all is well
         elif outstanding is None:
-            end = min(self._log.last, previous + self._settings.append_entries_max) + 1
+            end = min(leader.last_for(peer), previous + self._settings.append_entries_max) + 1
             entries = self._log.entries.span(previous + 1, end)
             size = 0
             for count, (command, _index, _term) in enumerate(entries, start=1):

@@ -41,6 +41,28 @@ class ProposalUnknown(Exception):
     """Indefinite: the command may be in the log, may enter it later, or may be lost."""
 
 
+class ChangeRefused(Exception):
+    """Who counts was not changed. The text says what to do first, and `code` names the cause for programs."""
+
+    def __init__(self, why: str, *, code: str) -> None:
+        super().__init__(why)
+        self.code = code
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Member:
+    """A node, as this one knows it."""
+
+    counts: bool
+    """Whether the log names it among those of which a majority elects and commits. Else it only reads."""
+    behind: int | None = None
+    """How many committed entries it lacks. Only a leader knows it, and only of nodes that it is connected to."""
+    trouble: str | None = None
+    """For people, if it has come back empty, and does nothing until it is told to rejoin."""
+    unreached: frozenset[str] = frozenset()
+    """The nodes that count and to which it has no connection, if it has said so."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leadership:
     """The leader, as this node knows it. `term` is this node's current term, whether it has a leader or not."""
@@ -102,7 +124,7 @@ class ReplicatedLog(Protocol):
         ...
 
     def understands(self) -> Mapping[str, int | None]:
-        """By node of the cluster, this one included: the level that it has said it understands.
+        """By node that counts or is connected, and for this one: the level that it has said it understands.
 
         What that means is the owner's business. None: there is no connection to it now, or it has not said it yet. A
         node that is connected and never says it understands 1.
@@ -115,6 +137,25 @@ class ReplicatedLog(Protocol):
 
     def joining(self) -> frozenset[str]:
         """Ids of the nodes that came without a log and do not count yet, as far as this one knows; its own as well."""
+        ...
+
+    def members(self) -> Mapping[str, Member]:
+        """By id: all nodes that this one lists, itself included, and all that count."""
+        ...
+
+    def name_members(self) -> None:
+        """If this node leads, and the log does not say yet who counts, let it. All nodes must understand that."""
+        ...
+
+    async def let_count(self, node: str, *, counts: bool) -> None:
+        """Let `node` count, or only read. It is committed with the next proposal. All nodes must understand it.
+
+        Raises `ChangeRefused`; `NotProposed` unless this node leads. Asked to remove itself, it hands over first.
+        """
+        ...
+
+    def rejoin(self) -> None:
+        """If this node has come back empty and waits: its disk is lost, and it is to join again."""
         ...
 
     @property

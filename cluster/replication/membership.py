@@ -13,22 +13,13 @@ from dataclasses import replace
 from typing import Protocol
 
 from .clock import Clock
+from .counting import ROW
 from .disk import NO_ROOM
 from .guard import Message
+from .marker import Marker, StandingRefused, store
 from .raft_journal import RaftJournal
 from .settings import RaftSettings
-from .voter_status import (
-    FIXED,
-    NONCE_BYTES,
-    Incarnation,
-    Marker,
-    Standing,
-    StandingRefused,
-    at_start,
-    joined_in,
-    listed,
-    store,
-)
+from .voter_status import FIXED, NONCE_BYTES, Incarnation, Standing, at_start, how_to_rejoin, joined_in, listed
 
 _log = logging.getLogger(__name__)
 
@@ -113,6 +104,8 @@ class Membership:
         self._next_word_s = 0.0
         self._joined_said_s: dict[tuple[str, bytes], float] = {}
         """By node and nonce: when this node, leading, let the log say so."""
+        self._rejoins = False
+        """Whether it was told to rejoin while it waited."""
         self._over = False
         self.task: asyncio.Task[None] | None = None
         """What is being stored."""
@@ -121,8 +114,15 @@ class Membership:
 
     def greet(self, peer: str) -> None:
         """Send this peer all about this node: the connection is new, or this node's standing has changed."""
-        self._owner.say(peer, self._standing.introduce(peer))
+        self._owner.say(peer, self._standing.introduce(peer, self._owner.reachable()))
         self.say(peer)
+
+    def tell_connections(self) -> None:
+        """Tell all peers whom this node reaches: a leader needs that to let another node count."""
+        if self._journal.counting.since:
+            reachable = self._owner.reachable()
+            for peer in sorted(reachable):
+                self._owner.say(peer, self._standing.introduce(peer, reachable))
 
     def introduced(self, peer: str, message: Message) -> None:
         """Handle a peer's list of the nodes, and of when these two have joined."""
@@ -150,7 +150,8 @@ class Membership:
         """Handle a peer's standing."""
         standing = self._standing
         theirs = standing.others_listed(peer)
-        if theirs is not None and message["voter"]:
+        # An empty node that lists more than the founders can join once the log says who counts.
+        if theirs is not None and message["voter"] and (standing.is_voter or not theirs < standing.members):
             # It will not change its mind. If this node has made promises by its own list, none of the two may go on.
             remedy = (
                 "Both nodes stop, because there may be two histories already: go on from one with `outlast recover`"
@@ -165,27 +166,29 @@ class Membership:
             )
             return
         if theirs is not None and not standing.has_heard(peer):
-            _log.error(
-                "%s: the configuration of %s, a new node, lists %s, and this node's lists %s: they form no cluster",
+            _log.warning(
+                "%s: %s goes by the nodes %s, and this node by %s. In a new cluster all files must list the same; a "
+                "running one takes further nodes once all of its own are upgraded (`outlast help OPERATIONS`)",
                 self._node,
                 peer,
                 listed(theirs),
                 listed(standing.members),
             )
+        waited = standing.waits
         if standing.hear(peer, message):
             self.say(peer)
-        if standing.is_refused_by(message):
-            self._owner.failed(
-                StandingRefused(
-                    f"{self._node} was a member of this cluster, as {peer} knows, and its log is not in "
-                    f"{self._journal.disk.where()}. If its disk is really lost, start it with --rejoin (`outlast start "
-                    f"{self._node} --rejoin`); else put the right folder in place. Nothing of what was there has been "
-                    "changed"
-                )
-            )
-            return
+        if standing.waits and not waited:
+            _log.error("%s", self.trouble)
         self.found()
         self.keep()
+
+    @property
+    def trouble(self) -> str | None:
+        """Why this node waits, for people; None: it does not."""
+        if not self._standing.waits:
+            return None
+        lost = f"{self._node} was a member of this cluster, and its log is not in {self._journal.disk.where()}"
+        return f"{lost}. {how_to_rejoin(self._node)}"
 
     def _say_to_all(self) -> None:
         for peer in sorted(self._owner.reachable()):
@@ -200,9 +203,17 @@ class Membership:
             self._voter_from = self._journal.position
             self.keep()
 
+    def rejoin(self) -> None:
+        """If this node waits: its disk is lost, and it is to join again."""
+        self._rejoins |= self._standing.waits
+        self.keep()
+
     def joined(self, node: str, incarnation: Incarnation) -> None:
-        """Handle a committed entry which says that `node` has joined with that nonce."""
+        """Handle a committed entry which says that `node` has joined with that nonce, or who counts (`ROW`)."""
         self._standing.joined[node] = incarnation
+        if node == ROW:
+            _log.info("%s: from entry %d on these count: %s", self._node, incarnation.since, incarnation.nonce.decode())
+            self.tell_connections()
         if node == self._node and self.ends_if_over(incarnation):
             return
         if self._voter_from is None and self._standing.admits(node, incarnation.nonce):
@@ -232,8 +243,8 @@ class Membership:
 
     def _has_majority(self) -> bool:
         """Whether enough nodes that count are connected."""
-        counting = [peer for peer in self._owner.reachable() if not self._standing.is_joining(peer)]
-        return 2 * (len(counting) + 1) > len(self._standing.members)
+        voters = {peer for peer in self._owner.reachable() if not self._standing.is_joining(peer)}
+        return self._journal.counting.is_majority(voters | {self._node})
 
     def ask_again(self, now_s: float) -> None:
         """While this node does not count, send its standing again from time to time."""
@@ -252,13 +263,11 @@ class Membership:
         if self._over or self.task is not None or self._clock.monotonic_s() < self._next_keep_s:
             return
         voter = marker.voter or (self._voter_from is not None and self._voter_from <= self._journal.durable_position)
-        known = frozenset(self._standing.known)
-        if (voter, known) == (marker.voter, marker.known):
-            return
-        wanted = replace(marker, known=known)
+        wanted = replace(marker, known=frozenset(self._standing.known), rejoin=marker.rejoin or self._rejoins)
         if voter:
-            since = marker.since if marker.voter else self._since
-            wanted = replace(marker, voter=True, since=since, rejoin=False, known=known)
+            wanted = replace(wanted, voter=True, since=marker.since if marker.voter else self._since, rejoin=False)
+        if wanted == marker:
+            return
         self.task = asyncio.get_running_loop().create_task(self._keep(wanted))
         self.task.add_done_callback(self._kept)
 
@@ -274,7 +283,9 @@ class Membership:
         is_new = wanted.voter and not self._standing.is_voter
         self._standing.marker = wanted
         if is_new and not self._over:
-            _log.warning("%s: this node counts from now on", self._node)
+            counts = self._node in self._journal.counting.nodes
+            what = "counts from now on" if counts else f"only reads; to let it count: outlast members add {self._node}"
+            _log.warning("%s: this node %s", self._node, what)
             for peer in sorted(self._owner.reachable()):
                 self.greet(peer)
             self._owner.counts_now(founded=not self._journal.has_history)

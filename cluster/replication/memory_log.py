@@ -10,7 +10,9 @@ from collections.abc import Callable
 
 from .log import (
     MAX_COMMAND_BYTES,
+    ChangeRefused,
     Leadership,
+    Member,
     NotProposed,
     OnFatal,
     ProposalUnknown,
@@ -103,6 +105,21 @@ class MemoryLog:
     def joining(self) -> frozenset[str]:
         """Empty: the only node counts."""
         return frozenset()
+
+    def members(self) -> dict[str, Member]:
+        """This node alone."""
+        return {self._node: Member(counts=True, behind=0)}
+
+    def name_members(self) -> None:
+        """Nothing: the only node needs no list."""
+
+    async def let_count(self, node: str, *, counts: bool) -> None:
+        """Raises `ChangeRefused` for any change."""
+        if counts != (node == self._node):
+            raise ChangeRefused("a cluster of one node changes only by a backup and a restore", code="too_few")
+
+    def rejoin(self) -> None:
+        """Nothing: the only node never waits."""
 
     @property
     def trouble(self) -> str | None:

@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol
 
-from . import voter_status
+from .marker import load
 from .raft_journal import RaftJournal, file_journal
 from .snapshot import Snapshots, recover
+from .voter_status import members_of
 
 _REGULAR: Final = 0
 """The first byte of commands that were proposed, as `raft.py` has it; the others are for itself."""
@@ -35,8 +36,8 @@ class Readable(Protocol):
 class Offline:
     """What was found. Entries of the log up to `committed` were applied, of those up to `last` that there are.
 
-    term: the node's. voter: False for one that was coming back empty, and counts for nothing. members: the ids of all
-    nodes of its cluster; none: the folder does not say.
+    term: the node's. voter: False for one that was coming back empty, and counts for nothing. members: the ids of the
+    nodes that count; none: the folder does not say. named: its log says that, so it may have changed.
     """
 
     committed: int
@@ -44,6 +45,7 @@ class Offline:
     term: int
     voter: bool
     members: frozenset[str] = frozenset()
+    named: bool = False
 
 
 def has_log(folder: Path) -> bool:
@@ -63,25 +65,27 @@ def read_committed(folder: Path, machine: Readable) -> Offline:
 def committed_of(journal: RaftJournal, machine: Readable) -> Offline:
     """The same with a journal that is open already, and is closed by this."""
     try:
-        marker = voter_status.load(journal.disk)
+        marker = load(journal.disk)
         found = recover(Snapshots(journal.disk), journal, machine.restore)
-        index = 0
+        index, rows = 0, None
         if found is not None:
             snapshot, put = found
             put()
-            index = snapshot.index
+            index, rows = snapshot.index, snapshot.joined
         first = journal.first_index
         committed = max(index, min(journal.getRaftCommitIndex(), journal.last_index))
         for position in range(max(index + 1, first), committed + 1):
             command: bytes = journal[position - first][0]
             if command[:1] == bytes([_REGULAR]):
                 machine.apply(command[1:])
+        counting = journal.count(frozenset() if marker is None else members_of(marker), rows)
         return Offline(
             committed=committed,
             last=journal.last_index,
             term=journal.getCurrentTerm(),
             voter=marker is None or marker.voter,
-            members=frozenset() if marker is None else voter_status.members_of(marker),
+            members=counting.nodes,
+            named=counting.since > 0,
         )
     finally:
         journal.close()

@@ -16,12 +16,15 @@ has fallen silent.
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 
+from .counting import Counting
+
 
 @dataclass(slots=True, kw_only=True)
 class PreVote:
-    """The poll of one node, one at a time. `nodes` is how many the cluster has, this one included."""
+    """The poll of one node, one at a time."""
 
-    nodes: int
+    node: str
+    counting: Counting
     poll_s: float
     term: int | None = None
     """The term that the asker would begin; None: there is no poll."""
@@ -60,6 +63,6 @@ class PreVote:
 
     def is_won(self, term: int, now_s: float, connected: AbstractSet[str]) -> bool:
         """Whether to campaign now."""
-        if term != self.term or 2 * (len(self.granted & connected) + 1) <= self.nodes:
+        if term != self.term or not self.counting.is_majority(self.granted & connected | {self.node}):
             return False
         return connected <= self.answered or now_s - self.began_s >= self.poll_s

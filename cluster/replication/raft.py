@@ -11,6 +11,7 @@ they change. `RaftLog` (`raft_log.py`) drives it. These parts of pysyncobj are r
 | its journal's creation | a property, so that its constructor finds the journal we were given |
 | receiving entries that go on where the log ends | `Replica` appends them; `Guard` passes on all others |
 | sending entries | `Followers` sends when nothing is outstanding to a follower, and then all that has come since |
+| its sets of voting and of read-only nodes | properties: the log says who counts (`counting.py`) |
 | counting who holds what | `Replica` counts acknowledgements, and commits what a majority holds, not entry by entry |
 | looking into the log by position | `Log`, by index |
 | its commands (pickled calls, in a queue) | opaque bytes, put into the log at once and applied by the state machine |
@@ -36,6 +37,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport as StockTransport
 
 from .catch_up import CatchUp
+from .counting import COUNTS, ROW, counts_command
 from .followers import Followers, Tables
 from .guard import Guard, Message
 from .holdback import ACKNOWLEDGEMENT, HoldBack
@@ -55,10 +57,9 @@ _LEADER: Final = stock._RAFT_STATE.LEADER
 _REGULAR: Final = 0
 _REGULAR_PREFIX: Final = bytes([_REGULAR])
 _NO_OP: Final = 1
-# `JOINED` is beyond those of pysyncobj, none of which but the first two we use. Older software passes over it.
+# `JOINED` and `COUNTS` are beyond those of pysyncobj, none of which but the first two we use.
 
 _OF_LEADERS: Final = frozenset({"append_entries", "snapshot_piece"})
-_OF_VOTERS: Final = frozenset({"request_vote", "timeout_now"})
 _OF_WHO_COUNTS: Final = frozenset({"next_node_idx", "response_vote", "pre_vote_answer", "snapshot_got", "progress"})
 _POLLS: Final = frozenset({"pre_vote", "pre_vote_answer"})
 
@@ -69,12 +70,6 @@ Answered = Callable[[object, Exception | None], None]
 def _ignored(owner: object, made: object) -> None:
     """The setter of a property that a constructor of pysyncobj tries to replace."""
     del owner, made
-
-
-def _of_majority(own: Any, others: dict[Any, Any]) -> Any:
-    """The value that a majority has reached, the leader included. While a node leads, the tables hold all others."""
-    ranked = sorted([own, *others.values()])
-    return ranked[(len(ranked) - 1) // 2]
 
 
 class Peer(Node):  # type: ignore[misc] # pysyncobj has no types
@@ -156,6 +151,7 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
     ) -> None:
         self._journal = journal
         self._log = journal.log
+        self.counting = journal.counting
         self._wire = transport
         self._standing = standing
         self._joined = joined
@@ -170,7 +166,7 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
         """When a leader last spoke."""
         self._patient_until_s: float | None = None
         """A node with a backlog does not campaign before this time; None: there was no reason to wait yet."""
-        self._prevote = PreVote(nodes=len(peers) + 1, poll_s=settings.poll_s)
+        self._prevote = PreVote(node=node.id, counting=self.counting, poll_s=settings.poll_s)
         self.applied_bytes = 0
         """Bytes of commands that were applied since the owner set it to 0."""
         self._proposed: dict[int, tuple[int, Answered]] = {}
@@ -226,7 +222,19 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
     # Its constructor makes a journal here, and goes on with what it finds here: ours.
     _SyncObj__raftLog = property(operator.attrgetter("_journal"), _ignored)
 
-    # And it looks into it by way of these.
+    def _counted(self) -> set[Peer]:
+        """The other nodes that count. One that this node's file lacks is among them, and is never connected."""
+        listed = {peer.id: peer for peer in self._peers}
+        return {listed.get(id_) or Peer(id_, -1) for id_ in sorted(self.counting.nodes - {self.selfNode.id})}
+
+    def _readers(self) -> set[Peer]:
+        return {peer for peer in self._peers if peer.id not in self.counting.nodes}
+
+    # It asks the first for their votes, and needs a majority of them. It keeps its tables for both.
+    _SyncObj__otherNodes = property(_counted, _ignored)
+    _SyncObj__readonlyNodes = property(_readers, _ignored)
+
+    # And it looks into its journal by way of these.
 
     def _SyncObj__getCurrentLogIndex(self) -> int:
         return self._log.last
@@ -265,6 +273,29 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
     def term_at(self, index: int) -> int | None:
         """The term of its entry at `index`, None where it has none."""
         return self._log.term_at(index)
+
+    # Who counts.
+
+    def counts(self, node: Peer) -> bool:
+        """Whether the log says that this node counts."""
+        return node.id in self.counting.nodes
+
+    def voters(self) -> list[Peer]:
+        """The other nodes that count, and have their logs."""
+        return [peer for peer in self._peers if self.counts(peer) and not self._standing.is_joining(peer.id)]
+
+    def last_for(self, peer: Peer) -> int:
+        """Up to where `peer` may be sent the log: a reader gets only what is committed."""
+        return self._log.last if peer.id in self.counting.nodes else self.commit_index
+
+    def _may_lead(self) -> bool:
+        return self._standing.is_voter and self.counts(self.selfNode)
+
+    def _of_majority(self, own: Any, others: dict[Any, Any]) -> Any:
+        """The value that a majority has reached, the leader included. While a node leads, its tables hold all."""
+        nodes = self.counting.nodes
+        ranked = sorted([own, *[value for peer, value in others.items() if peer.id in nodes]])
+        return ranked[(len(ranked) - 1) // 2]
 
     # Who leads.
 
@@ -325,8 +356,13 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
                 self._heard_s = stock.monotonicTime()
                 self._patient_until_s = None
                 self._prevote.cancel()
-        elif (kind in _OF_WHO_COUNTS and self._standing.is_over(sender.id)) or (
-            kind in _OF_VOTERS and not self._standing.is_voter
+            elif not self._may_lead():
+                # It never polls, so nothing else would tell the leader of the later term, and it would be left out.
+                self.held.send(sender.id, {"type": "pre_vote_answer", "term": message["term"], "granted": False})
+        elif (
+            (kind in _OF_WHO_COUNTS and self._standing.is_over(sender.id))
+            or (kind == "request_vote" and not self._standing.is_voter)
+            or (kind == "timeout_now" and not self._may_lead())
         ):
             return
         if kind == ACKNOWLEDGEMENT:
@@ -358,7 +394,7 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
         elif kind == "progress":
             if self.leads() and self._guard.counts_acknowledgement(message, sender_term, self):
                 self.followers.progressed(sender, message)
-        elif kind != "response_vote" or self._guard.counts_vote(message, sender.id):
+        elif kind != "response_vote" or (self.counts(sender) and self._guard.counts_vote(message, sender.id)):
             self._SyncObj__onMessageReceived(sender, message)
 
     def _goes_on(self, sender: Peer, message: Message) -> bool:
@@ -502,7 +538,7 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
         self._idle = idle
         if not idle or not self.leads():
             return
-        voters = [peer for peer in self._peers if not self._standing.is_joining(peer.id)]
+        voters = self.voters()
         best = max(voters, key=lambda peer: (self.is_connected(peer), self.followers.match_index(peer)), default=None)
         if best is not None:
             self.held.send(best.id, {"type": "timeout_now", "term": self.term})
@@ -520,6 +556,8 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
         if self.term_at(index) != term:
             self._journal.reset([(NOTHING_COMMAND, index, term)])
             self._journal.release(index)
+            # Votes that it has got are of those who counted by the log that it had.
+            self._SyncObj__setState(stock._RAFT_STATE.FOLLOWER)
         self.start_at(index)
         self._journal.setRaftCommitIndex(self.commit_index)
         for passed in [waited for waited in self._proposed if waited <= index]:
@@ -557,8 +595,11 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
             self._lead()
             return
         self.catch_up.lead_no_more()
-        if self._idle or not self._standing.is_voter:
-            self._SyncObj__raftElectionDeadline = stock.monotonicTime() + self._settings.election_min_s
+        if self._idle or not self._may_lead():
+            now_s = stock.monotonicTime()
+            self._SyncObj__raftElectionDeadline = now_s + self._settings.election_min_s
+            if now_s - self._heard_s > self._settings.leader_fallback_s:
+                self._step_down()  # other nodes find out by their polls that the leader is gone
         if self._may_campaign() and self.judge():
             self.doTick()
             return
@@ -583,7 +624,7 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
     def _hears_majority(self) -> bool:
         """Whether a majority has answered recently, so that no other node can have been elected without them."""
         now_s: float = stock.monotonicTime()
-        heard_s: float = _of_majority(now_s, self._SyncObj__lastResponseTime)
+        heard_s: float = self._of_majority(now_s, self._SyncObj__lastResponseTime)
         return heard_s > now_s - self._settings.leader_fallback_s
 
     def _step_down(self) -> None:
@@ -604,6 +645,11 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
         assert self.leads()
         self._journal.add(joined_command(node, nonce), self.last_index + 1, self.term)
 
+    def append_counting(self, nodes: frozenset[str]) -> None:
+        """As leader: append an entry which says that exactly these nodes count."""
+        assert self.leads()
+        self._journal.add(counts_command(nodes), self.last_index + 1, self.term)
+
     def abstain(self) -> None:
         """Do not vote in this term."""
         self._SyncObj__setCurrentTerm(self.term, self.selfNode.id)
@@ -620,7 +666,7 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
         committed = self.commit_index
         if committed == self._log.last:
             return committed  # there is no more to be held
-        index: int = _of_majority(self._own_match_index(), self._SyncObj__raftMatchIndex)
+        index: int = self._of_majority(self._own_match_index(), self._SyncObj__raftMatchIndex)
         return index
 
     def _own_match_index(self) -> int:
@@ -660,6 +706,8 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
         if kind == JOINED:
             incarnation = Incarnation(self.applied_index + 1, command[1 : 1 + NONCE_BYTES])
             self._joined(command[1 + NONCE_BYTES :].decode(), incarnation)
+        elif kind == COUNTS:
+            self._joined(ROW, Incarnation(self.applied_index + 1, command[1:]))
         elif kind != _NO_OP:
             _log.error("ignored a command of unknown type %d in the log", kind)
         return None

@@ -10,15 +10,18 @@ older entries, the log begins with the entry that the snapshot ends with: Raft c
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from .counting import COUNTS, Counting
 from .disk import Disk, RealDisk
 from .journal import DurableJournal, JournalFailed, JournalHandlers, JournalSettings
+from .log_entries import Entry
+from .marker import LOG_OF_ONE
 from .pump import Pump, ThreadPump
 from .segments import JournalRefused
-from .voter_status import FIXED, LOG_OF_ONE
+from .voter_status import FIXED
 
 _log = logging.getLogger(__name__)
 
@@ -41,6 +44,22 @@ class RaftJournal(DurableJournal):
         self._make_pump = make_pump
         self.term_position = 0
         """The last change that set the present term or vote."""
+        self.counting = Counting()
+        """Who counts by this log, once `count` was called."""
+
+    def count(self, founders: frozenset[str], rows: Mapping[str, tuple[int, bytes]] | None) -> Counting:
+        """Find out who counts. rows: those of the snapshot that the log goes on from."""
+        self.counting = Counting(founders)
+        for command, index, _term in self[:]:
+            if command[0] == COUNTS:
+                self.counting.note(index, command[1:])
+        self.counting.restore(rows)
+        return self.counting
+
+    def reset(self, entries: Sequence[Entry]) -> None:
+        """Let the entry that a snapshot ends with be the log, in place of all others."""
+        super().reset(entries)
+        self.counting.cut(0)
 
     def begin(self, handlers: JournalHandlers) -> None:
         """Let the writer begin. On the event loop."""
@@ -69,6 +88,8 @@ class RaftJournal(DurableJournal):
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append one entry."""
         self.append(command, idx, term)
+        if command[0] == COUNTS:
+            self.counting.note(idx, command[1:])
 
     def clear(self) -> None:
         """Its own way to install a snapshot, which a crash can cut in two: never called."""
@@ -78,6 +99,7 @@ class RaftJournal(DurableJournal):
         """Keep only the first `entryFrom` entries."""
         if entryFrom < len(self):
             self.truncate(self.first_index + entryFrom)
+            self.counting.cut(self.first_index + entryFrom)
 
     def deleteEntriesTo(self, entryTo: int) -> None:
         """Its own way to compact: never called."""

@@ -12,7 +12,7 @@ the election deadline before reading them would depose a healthy leader, so a la
 committed has been applied, and what never entered the log has been refused; the outcome of the rest is unknown.
 
 **A node that came without a log** takes no part in elections and counts for nothing until it has joined
-(`voter_status.py`, `membership.py`).
+(`voter_status.py`, `membership.py`). Which nodes count at all, the log says (`counting.py`, `reconfiguration.py`).
 
 The file is long because it connects all parts of a node: each event is handled here, and passed on to its part.
 """
@@ -29,21 +29,23 @@ from .compaction import Compaction
 from .guard import Guard, Message
 from .holdback import ACKNOWLEDGEMENT
 from .journal import JournalHandlers
-from .log import CannotStart, Leadership, NotProposed, OnFatal, StateMachine
+from .log import CannotStart, ChangeRefused, Leadership, Member, NotProposed, OnFatal, StateMachine
+from .marker import Marker
 from .membership import Membership, read_marker
 from .peer_levels import PeerLevels
 from .proposals import Proposals
 from .raft import Peer, Replica
 from .raft_journal import JournalFactory, RaftJournal
+from .reconfiguration import Reconfiguration
 from .settings import RaftSettings
 from .snapshot import Snapshot, Snapshots, recover
 from .succession import Succession
 from .transport import Handlers, Transport
-from .voter_status import Marker, Standing, joined_in
+from .voter_status import Standing, joined_in, unlisted
 
 _log = logging.getLogger(__name__)
 
-_ABOUT_NODES = frozenset({"understands", "members", "standing", "what_time", "time_is"})
+_ABOUT_NODES = frozenset({"understands", "members", "reaches", "standing", "what_time", "time_is"})
 """Kinds of messages that are not about the log."""
 
 _READS_BEFORE_A_LATE_TURN = 2
@@ -58,13 +60,14 @@ class RaftLog:
     logs have diverged), the node goes silent for good: it leaves the network, its open proposals end in
     `ProposalUnknown`, and `on_fatal` gets the reason; the process should then end. A full disk is survived: the node
     neither leads nor counts until there is room. `rejoin` says that the disk of this node, which was a member, is
-    lost; without it a node that comes back without its log fails with `StandingRefused`.
+    lost; without it a node that comes back without its log waits until it is told so.
     """
 
     _replica_type = Replica
     _snapshots_type = Snapshots
     _compaction_type = Compaction
     _standing_type = Standing
+    _reconfiguration_type = Reconfiguration
 
     def __init__(
         self,
@@ -104,6 +107,7 @@ class RaftLog:
         self._catch_up: CatchUp | None = None
         self._compaction: Compaction | None = None
         self._succession: Succession | None = None
+        self._reconfiguration: Reconfiguration | None = None
         self._on_leadership: Callable[[Leadership], None] | None = None
         self._told: Leadership | None = None
         self._proposals = Proposals(self._clock, self._settings.proposal_timeout_s)
@@ -174,10 +178,17 @@ class RaftLog:
             node=self._node,
             peers=self._peers,
             replica=self._replica,
-            standing=self._standing,
             proposals=self._proposals,
             owner=self,
             settings=self._settings,
+        )
+        self._reconfiguration = self._reconfiguration_type(
+            node=self._node,
+            peers=self._peers,
+            replica=self._replica,
+            standing=self._standing,
+            settings=self._settings,
+            clock=self._clock,
         )
         if newest is not None:
             self._replica.start_at(newest.index)
@@ -212,11 +223,15 @@ class RaftLog:
             snapshots = self._snapshots_type(journal.disk)
             has_history = journal.has_history or bool(snapshots.indices())
             # Before anything else is made of what is there.
-            marker = read_marker(
-                journal, self._node, members=self._standing.members, has_history=has_history, rejoin=self._rejoin
-            )
-            self._standing = self._standing_type(self._node, self._peers, marker)
-            return journal, snapshots, recover(snapshots, journal, self._machine.restore)
+            rows = frozenset({self._node, *self._peers})
+            marker = read_marker(journal, self._node, members=rows, has_history=has_history, rejoin=self._rejoin)
+            found = recover(snapshots, journal, self._machine.restore)
+            counting = journal.count(marker.members, None if found is None else found[0].joined)
+            if marker.voter and not counting.nodes <= rows:
+                remedy = "Put the rows back: a row may go once this node has seen `outlast members remove` of it"
+                raise unlisted(journal.disk, self._node, counting.nodes, rows, remedy)
+            self._standing = self._standing_type(self._node, self._peers, marker, counting)
+            return journal, snapshots, found
         except BaseException:
             journal.close()
             raise
@@ -252,8 +267,9 @@ class RaftLog:
     def understands(self) -> dict[str, int | None]:
         """What each node has said that it understands; see `ReplicatedLog`."""
         reachable = self.reachable()
-        said: dict[str, int | None] = {self._node: self._understands}
-        return said | {peer: self._peer_levels.level(peer) if peer in reachable else None for peer in self._peers}
+        counting = self._peers.keys() if self._replica is None else self._replica.counting.nodes
+        said = {peer: self._peer_levels.level(peer) if peer in reachable else None for peer in counting | reachable}
+        return dict(sorted((said | {self._node: self._understands}).items()))
 
     def ahead_s(self) -> dict[str, float]:
         """By how much other nodes' calendars are ahead of this one's; see `ReplicatedLog`."""
@@ -265,6 +281,44 @@ class RaftLog:
             return frozenset()
         joiners = frozenset(peer for peer, _nonce in self._standing.joiners())
         return joiners if self._standing.is_voter else joiners | {self._node}
+
+    def members(self) -> dict[str, Member]:
+        """All nodes that this one lists, and all that count; before its disk is read, all are taken to count."""
+        if self._reconfiguration is None:
+            return dict.fromkeys(sorted({self._node, *self._peers}), Member(counts=True))
+        return self._reconfiguration.members()
+
+    def name_members(self) -> None:
+        """If this node leads, and the log does not say yet who counts, let it name the founders."""
+        if self._replica is not None and not self._replica.counting.since and self._refusal(b"") is None:
+            self._append_counting(self._replica.counting.nodes)
+
+    async def let_count(self, node: str, *, counts: bool) -> None:
+        """Let `node` count, or only read; see `ReplicatedLog`."""
+        refusal = self._refusal(b"")
+        if refusal is not None or self._replica is None or self._reconfiguration is None:
+            raise NotProposed(refusal)
+        self.name_members()
+        wanted = self._reconfiguration.wanted(node, counts=counts)
+        if self._node not in wanted:
+            if await self.transfer():
+                raise NotProposed(f"{node} has handed leadership over")
+            raise ChangeRefused(f"{node} leads, and no other node has taken over yet", code="not_caught_up")
+        if wanted != self._replica.counting.nodes:
+            self._append_counting(wanted)
+
+    def _append_counting(self, nodes: frozenset[str]) -> None:
+        assert self._replica is not None
+        try:
+            self._replica.append_counting(nodes)
+        except Exception as error:  # noqa: BLE001 - whatever it is, this node must stop
+            self._fail(error)
+        self.wake()
+
+    def rejoin(self) -> None:
+        """If this node has come back empty and waits: its disk is lost, and it is to join again."""
+        if self._membership is not None:
+            self._membership.rejoin()
 
     async def transfer(self) -> bool:
         """Hand leadership over; see `ReplicatedLog`."""
@@ -293,7 +347,9 @@ class RaftLog:
     @property
     def trouble(self) -> str | None:
         """What keeps this node from taking part, for people; None: nothing does."""
-        return None if self._journal is None else self._journal.full
+        if self._journal is None or self._membership is None:
+            return None
+        return self._journal.full or self._membership.trouble
 
     def _refusal(self, command: bytes) -> str | None:
         """Why this command cannot be taken."""
@@ -326,11 +382,13 @@ class RaftLog:
         replaced = put()
         self._standing.joined.update(snapshot.joined or {})
         replica.jump_to(snapshot.index, snapshot.term)
+        replica.counting.restore(snapshot.joined)
         replica.applied_bytes = 0
         if self._compaction is not None:
             self._compaction.installed(snapshot)
         _log.info("%s: caught up to entry %d by a snapshot", self._node, snapshot.index)
         if self._membership is not None:
+            self._membership.tell_connections()
             self._membership.ends_if_over(self._standing.joined.get(self._node))
         return replaced
 
@@ -400,6 +458,8 @@ class RaftLog:
         if kind in _ABOUT_NODES:
             self._heard(peer, message)
             return
+        if self._standing.waits:
+            return
         try:
             self._replica.receive(self._peers[peer], term, message)
         except Exception as error:  # noqa: BLE001 - whatever it is, this node must stop
@@ -422,7 +482,7 @@ class RaftLog:
             case "understands":
                 self._peer_levels.heard(peer, message["level"])
                 self._clock_differences.understands(peer, message["level"])
-            case "members":
+            case "members" | "reaches":
                 self._membership.introduced(peer, message)
             case "standing":
                 self._membership.heard(peer, message)
@@ -435,16 +495,19 @@ class RaftLog:
         assert self._membership is not None
         self._peer_levels.connected(peer)
         self._membership.greet(peer)
+        self._membership.tell_connections()
         self._replica.connect(self._peers[peer])
         self.say(peer, {"type": "understands", "level": self._understands})
         self.wake()
 
     def _disconnected(self, peer: str) -> None:
         assert self._replica is not None
+        assert self._membership is not None
         self._replica.disconnect(self._peers[peer])
         self._peer_levels.forget(peer)
         self._clock_differences.forget(peer)
         self._standing.forget(peer)
+        self._membership.tell_connections()
         self.wake()
 
     def _refused(self, peer: str) -> None:

@@ -68,6 +68,14 @@ def _entries(value: object) -> bool:
 
 _Shape = tuple[tuple[str, Callable[[object], bool]], ...]
 
+_INTRODUCTION: Final[_Shape] = (
+    ("ids", _ids),
+    ("since", _count),
+    ("nonce", _nonce),
+    ("your_since", _count),
+    ("your_nonce", _nonce),
+)
+
 SHAPES: Final[Mapping[str, _Shape]] = {
     "append_entries": (
         ("term", _count),
@@ -94,13 +102,8 @@ SHAPES: Final[Mapping[str, _Shape]] = {
     "understands": (("level", _count),),
     "what_time": (("token", _count),),
     "time_is": (("token", _count), ("wall_ms", _count)),
-    "members": (
-        ("ids", _ids),
-        ("since", _count),
-        ("nonce", _nonce),
-        ("your_since", _count),
-        ("your_nonce", _nonce),
-    ),
+    "members": _INTRODUCTION,
+    "reaches": _INTRODUCTION,
     "standing": (("voter", _flag), ("nonce", _nonce), ("history", _flag), ("echo", _nonce), ("knows", _flag)),
     "progress": (("next_node_idx", _count),),
 }

@@ -9,8 +9,8 @@
 Each CRC-32 starts from the one before it, so a piece that is missing, repeated or of another file shows, as does a
 flipped bit. Integers are unsigned and little-endian.
 
-What stands after the end is for `voter_status.py`, as the log no longer says it. Older software neither writes nor
-reads it, and sends it on as it is.
+What stands after the end is for `voter_status.py` and `counting.py`, as the log no longer says it. Older software
+neither writes nor reads it, and sends it on as it is.
 
 A snapshot is written under another name, synced, renamed, and the folder synced; only then may anything rely on it. The
 one before it stays, and so does the log from there on: if the newest turns out to be broken, the previous one and a

@@ -20,11 +20,12 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from . import voter_status
 from .disk import sync_data
 from .log import MAX_COMMAND_BYTES, CannotStart, Leadership, OnFatal, StateMachine
+from .marker import LOG_OF_ONE, is_of_several
 from .memory_log import MemoryLog, Waiting, abandon
 from .term import TermFile, sync_folder
+from .voter_status import FIXED
 
 _log = logging.getLogger(__name__)
 
@@ -121,13 +122,13 @@ class SoloLog(MemoryLog):
 
     def _open(self) -> list[bytes]:
         """On the disk's thread: read all commands, cut a torn tail off, and store the new term."""
-        if voter_status.is_of_several(self._folder):
+        if is_of_several(self._folder):
             raise NotAlone(
                 f"{self._folder} is of a cluster of several members, and {self._node}'s configuration lists no other "
-                f"than itself. {voter_status.FIXED} Put the list back as it was. Nothing was changed"
+                f"than itself. {FIXED} Put the list back as it was. Nothing was changed"
             )
         self._folder.mkdir(parents=True, exist_ok=True)
-        path = self._folder / voter_status.LOG_OF_ONE
+        path = self._folder / LOG_OF_ONE
         handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         with contextlib.ExitStack() as undo:
             undo.callback(os.close, handle)

@@ -8,7 +8,6 @@ from .log import Leadership
 from .proposals import Proposals
 from .raft import Peer, Replica
 from .settings import RaftSettings
-from .voter_status import Standing
 
 
 class Owner(Protocol):
@@ -40,7 +39,6 @@ class Succession:
         node: str,
         peers: Mapping[str, Peer],
         replica: Replica,
-        standing: Standing,
         proposals: Proposals,
         owner: Owner,
         settings: RaftSettings,
@@ -48,7 +46,6 @@ class Succession:
         self._node = node
         self._peers = peers
         self._replica = replica
-        self._standing = standing
         self._proposals = proposals
         self._owner = owner
         self._settings = settings
@@ -111,11 +108,11 @@ class Succession:
         return self._owner.leadership().leader not in (None, self._node)
 
     def _anybody_else(self) -> bool:
-        """Whether another node is there, and enough of them to elect one of them."""
-        return len(self._owner.reachable() - self._owner.joining()) >= (len(self._peers) + 1) // 2
+        """Whether enough other nodes are there to elect one of them, with this node's vote."""
+        return self._replica.counting.is_majority(self._owner.reachable() - self._owner.joining() | {self._node})
 
     def _can_hand_over(self) -> bool:
-        return self._owner.leadership().is_leader and self._anybody_else()
+        return bool(self._peers) and self._owner.leadership().is_leader and self._anybody_else()
 
     def _successor(self) -> Peer | None:
         """A follower that holds all of this leader's log, nothing in it being open."""
@@ -126,10 +123,8 @@ class Succession:
             return None
         ready = [
             peer
-            for peer in self._peers.values()
-            if replica.is_connected(peer)
-            and replica.followers.match_index(peer) == replica.last_index
-            and not self._standing.is_joining(peer.id)
+            for peer in replica.voters()
+            if replica.is_connected(peer) and replica.followers.match_index(peer) == replica.last_index
         ]
         return ready[0] if ready else None
 
@@ -157,4 +152,5 @@ class Succession:
 
     def campaign_in_turn(self, others: Iterable[str]) -> None:
         """There is no leader: campaign soon, one after the other."""
-        self._replica.campaign_within(sum(1 for id_ in others if id_ < self._node) * self._settings.death_step_s)
+        before = sum(id_ < self._node for id_ in self._replica.counting.nodes.intersection(others))
+        self._replica.campaign_within(before * self._settings.death_step_s)

@@ -66,16 +66,14 @@ votes. So all of this holds once the nodes that are left run this software, and 
 when they are started with it.
 
 **Known nodes.** Each node remembers, beside its standing, which nodes it has met as voters, and reports that to a node
-that comes back empty. A node that is empty, is known, and was started without `--rejoin` ends: perhaps a disk is not
-mounted. That helps operators, and nothing relies on it: joining is safe with it and without.
+that counts and comes back empty. That node then *waits*, and takes nothing of the log, until it is told to rejoin:
+perhaps a disk is not mounted. That helps operators, and nothing relies on it: joining is safe with it and without.
 
-**Who the nodes are** is fixed from the first day, because all of the above speaks of *the* majority. If some nodes
-counted three and others five, two majorities without a node in common could decide at once. So a folder remembers the
-ids of its cluster's nodes, and a node does not start with a configuration that lists others. (Addresses may change.)
-That is what keeps the promises: each node has made them to these nodes only. Comparing lists when nodes connect would
-not be enough, because nodes with the same list would split off from the others, and two such groups may each be a
-majority by their own lists. It is done as well, for nodes that have promised nothing: an empty node founds a cluster,
-or is let into one, only if the others list the same nodes as it does.
+**The founders.** All of the above speaks of *the* majority. If some nodes counted three and others five, two majorities
+without a node in common could decide at once. So a voter's folder remembers the founders, and they count until its log
+names others (`counting.py`), whatever its file lists. An empty node has only its file to go by: it founds a cluster, or
+is let into one whose log does not say who counts, only if that lists the same nodes as the others count. For that,
+nodes tell each other their `members`. One whose log says who counts tells whom it `reaches` instead.
 
 A folder of older software holds no such list. It holds the nodes that its node has met as voters, and within moments of
 the first start that is every node. Only a node that has rejoined, or was killed in those moments, may have missed one;
@@ -83,132 +81,20 @@ and that shows, because a cluster never has an even number of nodes. Older nodes
 to list the same.
 """
 
-import json
-import zlib
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Final, NamedTuple
 
-from .disk import Disk, RealDisk
+from .counting import Counting
+from .disk import Disk
 from .guard import Message
-from .log import CannotStart
 from .log_entries import Entry
-from .segments import SyncFailed
+from .marker import Marker, StandingRefused, load, store
 
 NONCE_BYTES: Final = 16
 JOINED: Final = 4
 """The first byte of a `Joined` in the log."""
-_NAME: Final = "standing"
-_UNFINISHED: Final = "standing.new"
-_FORMAT: Final = 1
-LOG_OF_ONE: Final = "commands.log"
-"""The file in which a node that is alone keeps its log (`solo.py`)."""
-
-
-class StandingRefused(CannotStart):
-    """A node with this folder must not take part as it was started. Says what to do."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Marker:
-    """What the file holds."""
-
-    node: str
-    """The node that the folder belongs to."""
-    voter: bool
-    nonce: bytes = b""
-    """Names an empty node, and tells with which one a voter became that; older software has forgotten it by then."""
-    since: int | None = 0
-    """The entry by which a voter joined, 0 for one that has founded the cluster. None: older software has written the
-    file."""
-    rejoin: bool = False
-    """An empty node was started with the information that its disk is lost."""
-    known: frozenset[str] = frozenset()
-    """The nodes that it has met as voters."""
-    members: frozenset[str] = frozenset()
-    """The ids of all nodes of the cluster. Empty: older software has written the file."""
-
-
-def load(disk: Disk) -> Marker | None:
-    """The standing in this folder; None: none was ever stored. Raises `StandingRefused`, OSError."""
-    if _NAME not in disk.names():
-        return None
-    file = disk.open(_NAME)
-    try:
-        text = file.read(0, file.size())
-    finally:
-        file.close()
-    try:
-        stored = json.loads(text)
-        kind, check, fields = stored["format"], stored["check"], stored["standing"]
-        if check != _check(fields):
-            raise ValueError("its checksum is wrong")
-        if kind != _FORMAT:
-            raise StandingRefused(f"{disk.where(_NAME)} is of format {kind}; this version reads {_FORMAT}")
-        return Marker(
-            node=fields["node"],
-            voter=fields["voter"],
-            nonce=bytes.fromhex(fields["nonce"]),
-            rejoin=fields["rejoin"],
-            since=fields.get("since"),
-            known=frozenset(fields["known"]),
-            members=frozenset(fields.get("members", ())),
-        )
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise StandingRefused(
-            f"{disk.where(_NAME)} is damaged ({error}): it is not known whether this node may vote. Move "
-            f"{disk.where()} away, and start the node with --rejoin (`outlast help OPERATIONS`)"
-        ) from error
-
-
-def store(disk: Disk, marker: Marker) -> None:
-    """Keep it; it is durable when this returns. Raises OSError (there is no room, say), `SyncFailed`."""
-    fields = {
-        "node": marker.node,
-        "voter": marker.voter,
-        "nonce": marker.nonce.hex(),
-        "rejoin": marker.rejoin,
-        "since": marker.since,
-        "known": sorted(marker.known),
-        "members": sorted(marker.members),
-    }
-    text = json.dumps({"format": _FORMAT, "standing": fields, "check": _check(fields)})
-    file = disk.create(_UNFINISHED)
-    try:
-        file.write(0, text.encode())
-        try:
-            file.sync()
-        except OSError as error:
-            raise SyncFailed(f"a sync failed in {disk.where()}: {error}") from error
-    finally:
-        file.close()
-    try:
-        disk.rename(_UNFINISHED, _NAME)
-        disk.sync_names()
-    except OSError as error:
-        raise SyncFailed(f"a rename failed in {disk.where()}: {error}") from error
-
-
-def counts(folder: Path) -> bool:
-    """Whether a node with this folder would start as a voter, as far as can be seen from outside."""
-    if not any(folder.glob("*.segment")):
-        return False
-    try:
-        found = load(RealDisk(folder))
-    except StandingRefused:
-        return True  # it will say so itself
-    return found is None or found.voter
-
-
-def is_of_several(folder: Path) -> bool:
-    """Whether a node of several has kept its log in this folder."""
-    return (folder / _NAME).exists() or any(folder.glob("*.segment"))
-
-
-def _check(fields: object) -> int:
-    return zlib.crc32(json.dumps(fields, sort_keys=True).encode())
 
 
 class Incarnation(NamedTuple):
@@ -289,13 +175,11 @@ def at_start(
     if found.voter and found.since is None:
         incarnation = witnessed()
         found = replace(found, since=incarnation.since, nonce=incarnation.nonce)
-    if found.members != members:
-        if (found.voter or has_history) and not _may_list(found, members):
-            raise StandingRefused(
-                f"{disk.where()} is of a cluster whose members are {listed(_counted(found))}, and {node}'s "
-                f"configuration lists {listed(members)}. {FIXED} Put the list back as it was. Nothing was changed"
-            )
-        found = replace(found, members=members)
+    if found.voter and not found.members and not _may_list(found, members):
+        raise unlisted(disk, node, _counted(found), members, "Put the list back as it was")
+    if found.members != members and not (found.voter and found.members):
+        # With a new nonce, because a leader may have let it join by the list that it had.
+        found = replace(found, members=members, nonce=found.nonce if found.voter else nonce)
     if found != stored:
         store(disk, found)
     return found
@@ -308,13 +192,26 @@ FIXED: Final = (
 """The reason for refusing a changed list of nodes, for people."""
 
 
+def unlisted(disk: Disk, node: str, members: Iterable[str], rows: Iterable[str], remedy: str) -> StandingRefused:
+    """The refusal of a file whose rows do not fit the members that its node's folder names."""
+    return StandingRefused(
+        f"{disk.where()} is of a cluster whose members are {listed(members)}, and {node}'s configuration lists "
+        f"{listed(rows)}. {FIXED} {remedy}. Nothing was changed"
+    )
+
+
+def how_to_rejoin(node: str) -> str:
+    """What to do about a node that waits, for people."""
+    return f"If its disk is lost: `outlast members rejoin {node}`. Else stop it, and put the right folder in place"
+
+
 def listed(nodes: Iterable[str]) -> str:
     """These nodes, for people."""
     return ", ".join(sorted(nodes))
 
 
 def members_of(found: Marker) -> frozenset[str]:
-    """The ids of all nodes of its cluster; none: that is not sure, as older software has written the file."""
+    """The founders of its cluster; none: that is not sure, as older software has written the file."""
     counted = _counted(found)
     return counted if found.members or (found.voter and found.known and len(counted) % 2) else frozenset()
 
@@ -325,12 +222,12 @@ def _counted(found: Marker) -> frozenset[str]:
 
 
 def _may_list(found: Marker, members: frozenset[str]) -> bool:
-    """Whether these can be the nodes among which it has made its promises."""
+    """Whether these can be the nodes among which a voter of older software has made its promises."""
     counted = _counted(found)
-    if found.members or not counted < members:
+    if not counted < members:
         return counted == members
-    # Older software has written it, or software that did not even note whom a node has met.
-    return not found.voter or not found.known or (len(counted) % 2 == 0 and len(members) == len(counted) + 1)
+    # The oldest software did not even note whom a node has met.
+    return not found.known or (len(counted) % 2 == 0 and len(members) == len(counted) + 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -346,13 +243,18 @@ class _Heard:
 class Standing:
     """One node's standing, and those of its peers as far as they have said. Does no I/O."""
 
-    def __init__(self, node: str, peers: Iterable[str], marker: Marker) -> None:
+    def __init__(self, node: str, peers: Iterable[str], marker: Marker, counting: Counting | None = None) -> None:
         self._node = node
         self._peers = frozenset(peers)
         self.marker = marker
         """What is durable."""
-        self.members = self._peers | {node}
-        """The ids of all nodes, as configured."""
+        self.members = marker.members or self._peers | {node}
+        """Who counts for as long as the log does not say it."""
+        self._counting = counting or Counting(self.members)
+        self._is_known = False
+        """Whether a peer has said that this node was a voter."""
+        self._reaches: dict[str, frozenset[str]] = {}
+        """The nodes that peers are connected to, if they have said it."""
         self.known = set(marker.known)
         """The nodes that it has met as voters, stored or not."""
         self._listed: dict[str, frozenset[str]] = {}
@@ -376,12 +278,18 @@ class Standing:
         """This node's."""
         return Incarnation(self.marker.since or 0, self.marker.nonce)
 
-    def introduce(self, peer: str) -> Message:
-        """The first message to this peer: the nodes of the cluster, and the incarnations of these two."""
+    @property
+    def waits(self) -> bool:
+        """Whether this node does nothing: a peer knows it as a voter, it is empty, and it was not told to rejoin."""
+        return self._is_known and not self.is_voter and not self.marker.rejoin
+
+    def introduce(self, peer: str, connected: AbstractSet[str]) -> Message:
+        """The first message to this peer: the founders or the connected nodes, and the incarnations of these two."""
+        kind, ids = ("reaches", connected) if self._counting.since else ("members", self.members)
         incarnation, theirs = self.incarnation, self.joined.get(peer, Incarnation(0, b""))
         return {
-            "type": "members",
-            "ids": tuple(sorted(self.members)),
+            "type": kind,
+            "ids": tuple(sorted(ids)),
             "since": incarnation.since,
             "nonce": incarnation.nonce,
             "your_since": theirs.since,
@@ -396,23 +304,32 @@ class Standing:
             "type": "standing",
             "voter": self.is_voter,
             "nonce": b"" if self.is_voter else self.marker.nonce,
-            "history": history or self.marker.rejoin,
+            "history": (history and not self.waits) or self.marker.rejoin,
             "echo": echo,
-            "knows": peer in self.known,
+            "knows": self._knows(peer),
         }
+
+    def _knows(self, peer: str) -> bool:
+        """Whether the cluster relies on what this peer has promised. A reader may come back empty as it likes."""
+        return peer in self.known and peer in self._counting.nodes
 
     def hear(self, peer: str, message: Message) -> bool:
         """A peer's standing. Returns whether it waits for an answer."""
         self._heard[peer] = heard = _Heard(
             voter=message["voter"], nonce=message["nonce"], history=message["history"], echo=message["echo"]
         )
+        self._is_known |= message["knows"]
         if heard.voter:
             self.known.add(peer)
         return bool(heard.nonce) and self._echoed.get(peer) != heard.nonce
 
     def hear_introduction(self, peer: str, message: Message) -> Incarnation:
         """Who the nodes are and since when, as this peer has it. Returns when this node has joined last."""
-        self._listed[peer] = frozenset(message["ids"])
+        if message["type"] == "members":
+            self._listed[peer] = frozenset(message["ids"])
+        else:
+            self._listed.pop(peer, None)
+            self._reaches[peer] = frozenset(message["ids"])
         self._incarnations[peer] = Incarnation(message["since"], message["nonce"])
         return Incarnation(message["your_since"], message["your_nonce"])
 
@@ -434,9 +351,13 @@ class Standing:
         return not self.has_ended(joined.get(self._node))
 
     def others_listed(self, peer: str) -> frozenset[str] | None:
-        """The nodes that this peer lists, if those are others than this node's."""
+        """The nodes that this peer counts, if those are others than this node's, and no log of the two says it."""
         theirs = self._listed.get(peer, self.members)
-        return None if theirs == self.members else theirs
+        return None if theirs == self.members or self._counting.since else theirs
+
+    def unreached(self, peer: str, nodes: frozenset[str]) -> frozenset[str]:
+        """Those of `nodes` to which this peer has no connection, if it has said so."""
+        return nodes - self._reaches.get(peer, nodes) - {peer}
 
     def has_heard(self, peer: str) -> bool:
         """Whether this peer has sent its standing on its present connection."""
@@ -445,13 +366,17 @@ class Standing:
     def forget(self, peer: str) -> None:
         """The connection to this peer has gone."""
         self._listed.pop(peer, None)
+        self._reaches.pop(peer, None)
         self._incarnations.pop(peer, None)
         self._heard.pop(peer, None)
         self._echoed.pop(peer, None)
 
-    def is_refused_by(self, message: Message) -> bool:
-        """Whether this node must end: a peer knows it as a voter, and it was not started to rejoin."""
-        return not self.is_voter and not self.marker.rejoin and bool(message["knows"])
+    def is_waiting(self, node: str) -> bool:
+        """Whether this node or a peer waits to be told to rejoin."""
+        heard = self._heard.get(node)
+        if heard is None:
+            return node == self._node and self.waits
+        return not heard.voter and not heard.history and self._knows(node)
 
     def may_found(self, connected: AbstractSet[str], *, history: bool) -> bool:
         """Whether this node may found a cluster: no node has promised anything that could be forgotten."""
@@ -480,12 +405,12 @@ class Standing:
         return sorted((peer, heard.nonce) for peer, heard in self._heard.items() if not heard.voter)
 
     def admissible(self) -> list[tuple[str, bytes]]:
-        """Those of them that are to join: they list the same nodes as this one, and will not end (`is_refused_by`).
+        """Those of them that are to join: they count the same nodes as this one, and do not wait.
 
-        Were it said of one that ends that it has joined, its own disk would be an old one once it is mounted.
+        Were it said of one that waits that it has joined, its own disk would be an old one once it is mounted.
         """
         return [
             (peer, nonce)
             for peer, nonce in self.joiners()
-            if not self.others_listed(peer) and (peer not in self.known or self._heard[peer].history)
+            if not self.others_listed(peer) and not self.is_waiting(peer)
         ]

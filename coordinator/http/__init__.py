@@ -3,6 +3,7 @@
     transactions  participants  flows
                                   the routes of the API, by path: a new route goes here
     health  reconciliation        likewise: the node's state;  the progress after a restore
+    members                       likewise: which nodes count
     addresses                     make and check the addresses of single steps
     copies                        likewise: backup and restore
     overview  decisions           what the page shows at a glance;  throughput and latency of the last minutes

@@ -13,6 +13,7 @@ from .exchange import Route, Stream
 from .flows import Flows
 from .health import Health
 from .kill_on_request import KillOnRequest, Trial
+from .members import Members
 from .overview import Overview
 from .page import Page
 from .participants import Participants
@@ -29,14 +30,15 @@ class Api:
         self._relay = parts.relay
         self.family = Family(parts.config)
         self.addresses = Addresses(parts)
-        killing = KillOnRequest(parts, trial)
+        killing, health = KillOnRequest(parts, trial), Health(parts, metrics)
         self._groups = (
             Transactions(parts, rng),
             self.addresses,
             Participants(parts),
             Flows(parts),
             Reconciliation(parts),
-            Health(parts, metrics),
+            health,
+            Members(parts, health.cluster),
             Overview(parts, killing),
             killing,
             Page(self.family.origins),

@@ -27,7 +27,12 @@ class Health(RouteGroup):
         ]
 
     async def _cluster(self, _request: Request) -> Answer:
+        return self.cluster()
+
+    def cluster(self) -> Answer:
+        """The cluster, as this node knows it."""
         leadership = self._log.leadership()
+        members = self._log.members()
         reachable = self._log.reachable()
         understands = self._log.understands()
         joining = self._log.joining()
@@ -37,16 +42,20 @@ class Health(RouteGroup):
         nodes = []
         for peer in self._config.nodes:
             is_own = peer.id == self._config.node
-            role = "joining" if peer.id in joining else "leader" if peer.id == leadership.leader else "follower"
+            member = members[peer.id]
+            role = "leader" if peer.id == leadership.leader else "follower" if member.counts else "reader"
             nodes.append(
                 {
                     "id": peer.id,
                     "url": peer.url,
-                    "role": role,
+                    "role": "joining" if peer.id in joining else role,
+                    "counts": member.counts,
+                    "behind": member.behind,
+                    "unreached": sorted(member.unreached),
                     "reachable": is_own or peer.id in reachable,
                     "understands": understands.get(peer.id),
                     "clock_ahead_s": ahead_s.get(peer.id),
-                    "trouble": (trouble if is_own else None) or clocks.get(peer.id),
+                    "trouble": (trouble if is_own else member.trouble) or clocks.get(peer.id),
                 }
             )
         return answer(

@@ -96,13 +96,17 @@ class Relay:
         For what is worth no wait for a leader.
         """
         leader = self._log.leadership().leader
-        if leader in (None, self._config.node) or PASSED_ON in request.headers:
+        answer = None if leader in (None, self._config.node) else await self.ask(request, leader, within_s)
+        return answer if answer is not None and answer.status == 200 else None
+
+    async def ask(self, request: Request, node: str, within_s: float = LEADER_PATIENCE_S) -> Answer | None:
+        """What another node says to the request; None if it says nothing in time, or a node has passed it on."""
+        if PASSED_ON in request.headers:
             return None
         try:
-            answer = await self._forwarder.exchange(request, leader, {}, within_s)
+            return await self._forwarder.exchange(request, node, {}, within_s)
         except TryNext:
             return None
-        return answer if answer.status == 200 else None
 
     async def stream(
         self,
@@ -147,6 +151,9 @@ class Relay:
         failed: the error of `here`, which has been tried at `began_s`.
         repeatable: whether the request may be made again after an `OutcomeUnknown` that allows it.
         """
+        if self._log.trouble is not None and self._config.node in self._log.joining():
+            # It will hear of no leader for now, and clients should not lose their time with it.
+            raise NoLeader(f"{self._log.trouble}. Nothing was done, ask another node")
         passed_on = PASSED_ON in request.headers
         deadline_s = began_s + (PASSED_ON_PATIENCE_S if passed_on else LEADER_PATIENCE_S)
         led_s, again_s, perhaps_done = 0.0, _ASK_AGAIN_S, False

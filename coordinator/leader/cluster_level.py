@@ -13,7 +13,7 @@ from ..config import NodeConfig
 from ..errors import NotBeforeUpgrade
 from ..ledger.ledger import Ledger
 from ..ledger.verdicts import Applied
-from ..levels import OLDEST, WIDE_NAMES, level_of_name
+from ..levels import MEMBERS, OLDEST, WIDE_NAMES, level_of_name
 from ..protocol.entries import Entry, Raised
 from .timers import Timers
 
@@ -88,6 +88,8 @@ class ClusterLevel:
 
     def watch(self) -> None:
         """Raise the level once every node understands a higher one, if it can still rise."""
+        if self._ledger.level >= MEMBERS:
+            self._log.name_members()
         if self._ledger.level >= self._announced:
             return
         level = self.understood()

@@ -52,16 +52,10 @@ spec:
       containers:
         - name: outlast
           image: outlast
-          command: [sh, -c]
-          args:
-            - test "$REJOIN" = "$OUTLAST_NODE" && option=--rejoin;
-              exec outlast node --config /etc/outlast/node.toml $option
+          args: [node, --config, /etc/outlast/node.toml]
           env:
             - name: OUTLAST_NODE
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            # The pod that has lost its volume.
-            - name: REJOIN
-              valueFrom: {configMapKeyRef: {name: outlast-rejoin, key: pod, optional: true}}
             - {name: OUTLAST_LOG, value: json}
             # For commands: kubectl exec outlast-0 -- outlast status
             - {name: OUTLAST_URL, value: "https://$(OUTLAST_NODE).outlast:7001"}

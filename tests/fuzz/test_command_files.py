@@ -29,7 +29,7 @@ from outlast.cluster.cli import main, parser
 from outlast.cluster.commands import copies, doctor, nodes, tx
 from outlast.cluster.lab.virtual.disk import SimulatedDisk
 from outlast.cluster.local.process import ProcessTrouble
-from outlast.cluster.replication import voter_status
+from outlast.cluster.replication import marker
 from outlast.cluster.replication.journal import DurableJournal
 from outlast.cluster.replication.offline import read_committed
 from outlast.cluster.replication.snapshot import Snapshots
@@ -243,7 +243,7 @@ def _folder(commands: list[bytes], pieces: list[bytes]) -> dict[str, bytes]:
         journal.move_base(SNAPSHOT_AT - 2)
         journal.sync_now()
     journal.close()
-    voter_status.store(disk, voter_status.Marker(node="n1", voter=True))
+    marker.store(disk, marker.Marker(node="n1", voter=True))
     return {"generation": b"1\n", **{f"log/{name}": disk.content(name) for name in disk.names()}}
 
 

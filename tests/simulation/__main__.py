@@ -4,6 +4,7 @@
     --seeds 1000 --kept                and those that have found something once
     --seeds 1000 --struck              with a disaster in every run
     --seeds 100 --strain               many customers, participants that get tired, a disturbance, and calm
+    --seeds 100 --members              five nodes, of which operators add and remove any, all the time
     --seed 17 --trace                  one run, readably; --fine shows every message and every call of a disk
     --seed 17 --shrink                 the shortest plan of faults that was found to fail, and its trace
     --variants --jobs 2                known-bad code, each variant until it is caught; --variant "no guard": this one
@@ -26,7 +27,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from tests.simulation.faults import SAGAS, Plan, draw
+from tests.simulation.faults import SAGAS, Plan, changing, draw
 from tests.simulation.processes import EndedBadly, leave, outputs_of
 from tests.simulation.shrink import shrink
 from tests.simulation.strain import strained
@@ -55,6 +56,9 @@ STRUCK = Variant(classes=Classes(), caught_by=(), disaster=True, sagas=None)
 STRAINED = Variant(classes=Classes(), caught_by=(), strain=True)
 """Nothing is wrong, and every run is a strain."""
 
+CHANGING = Variant(classes=Classes(), caught_by=(), sagas=None)
+"""Nothing is wrong, and the members change in every run."""
+
 VARIANT_SEEDS = 200
 """A known-bad variant must be caught within so many."""
 
@@ -64,6 +68,8 @@ def plan_of(seed: int, variant: Variant | None) -> Plan:
     plan = strained(seed) if variant is not None and variant.strain else draw(seed)
     if seed in KEPT or (variant is STRUCK and seed in KEPT_STRUCK):
         plan = replace(plan, sagas=False)  # it shows what it has shown only if nothing else changes
+    if variant is CHANGING:
+        return changing(plan, seed)
     return plan if variant is None else variant.plan(plan)
 
 
@@ -88,7 +94,7 @@ def many(seeds: Iterable[tuple[int, Variant | None]]) -> dict[str, Any]:
             counts[what] = counts.get(what, 0) + count
         if report.complaints:
             # As `--seed` takes it.
-            again = f"{seed}{ {STRUCK: ' --struck', STRAINED: ' --strain'}.get(variant, '') }"
+            again = f"{seed}{ {STRUCK: ' --struck', STRAINED: ' --strain', CHANGING: ' --members'}.get(variant, '') }"
             found[again] = report.complaints
             print(f"seed {again}: {report.complaints[0]}", file=sys.stderr, flush=True)
     total["cpu_s"] = time.process_time() - began_s
@@ -105,6 +111,7 @@ def spread(arguments: argparse.Namespace) -> dict[str, Any]:
         command += ["--variant", arguments.variant] if arguments.variant else []
         command += ["--struck"] if arguments.struck else []
         command += ["--strain"] if arguments.strain else []
+        command += ["--members"] if arguments.members else []
         command += ["--kept"] if arguments.kept and not commands else []
         commands.append(command)
     signal.signal(signal.SIGTERM, leave)
@@ -195,6 +202,7 @@ def main() -> int:
     parser.add_argument("--variant", choices=list(VARIANTS))
     parser.add_argument("--struck", action="store_true")
     parser.add_argument("--strain", action="store_true")
+    parser.add_argument("--members", action="store_true")
     parser.add_argument("--variants", action="store_true")
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()
@@ -208,9 +216,9 @@ def main() -> int:
     gc.collect()
     gc.freeze()
     gc.disable()
-    kinds = [STRUCK] * arguments.struck + [STRAINED] * arguments.strain
+    kinds = [STRUCK] * arguments.struck + [STRAINED] * arguments.strain + [CHANGING] * arguments.members
     if len(kinds) + bool(arguments.variant) > 1:
-        parser.error("one of --struck, --strain and --variant: a variant says itself what its runs are like")
+        parser.error("one of --struck, --strain, --members and --variant: a variant says what its runs are like")
     if arguments.variants or (arguments.variant and arguments.seed is None and arguments.seeds is None):
         names = [arguments.variant] if arguments.variant else list(VARIANTS)
         return variants(names, jobs=arguments.jobs, as_json=arguments.json)

@@ -5,6 +5,8 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 NODES = ("n1", "n2", "n3")
+SPARES = ("n4", "n5")
+"""Further nodes, in a plan whose members change."""
 BANKS = ("oak", "elm", "fir")
 DATABASES = {"oak": "oak's database", "fir": "fir's database"}
 """The machines of database servers in a strained world, by their participants. The other bank has none."""
@@ -310,6 +312,8 @@ class Plan:
     strain: Strain | None = None
     sagas: bool = False
     """Whether one of the clients asks for sagas."""
+    changes: bool = False
+    """Whether there are spare nodes, and operators who change the members all the time."""
 
 
 def in_order(faults: list[Fault], heal_s: float) -> tuple[Fault, ...]:
@@ -358,3 +362,18 @@ def struck(plan: Plan, disaster: Disaster) -> Plan:
     """The plan with that, and without what does not go with it: a new cluster begins with all of its nodes."""
     faults = tuple(fault for fault in plan.faults if fault.kind not in ("lost disk", "upgrade"))
     return replace(plan, faults=faults, left_out="", old=(), stays_old="", disaster=disaster)
+
+
+def changing(plan: Plan, seed: int) -> Plan:
+    """The plan with members that change: it lasts longer, and its faults also befall the spare nodes."""
+    rng = random.Random(f"members {seed}")
+    faults = [
+        replace(fault, at_s=1.5 * fault.at_s, who=rng.choice(SPARES) if spare else fault.who)
+        for fault in plan.faults
+        for spare in [fault.who in NODES and fault.kind != "upgrade" and rng.random() < 0.4]
+    ]
+    if plan.stays_old:
+        faults.append(Fault(at_s=1.0, kind="upgrade", who=plan.stays_old, for_s=0.1))
+    heal_s = round(1.5 * plan.heal_s, 3)
+    faults_in_order = in_order(faults, heal_s)
+    return replace(plan, faults=faults_in_order, heal_s=heal_s, left_out="", stays_old="", disaster=None, changes=True)

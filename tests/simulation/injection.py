@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from outlast.cluster.lab.virtual.disk import USUAL_SYNC_S
 from outlast.cluster.lab.virtual.internet import USUAL_DELAY_S
 from outlast.cluster.lab.virtual.machines import Machine
-from tests.simulation.faults import BANKS, LEADER, NODES, Fault, Miss
+from tests.simulation.faults import BANKS, LEADER, Fault, Miss
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -70,9 +70,9 @@ class Injector:
     def _resolved(self, who: str) -> str | None:
         """Who it is, of those alive; None: nobody is."""
         world = self.world
-        if who not in (LEADER, *NODES, *BANKS):
+        if who not in (LEADER, *world.names, *BANKS):
             return who
-        group = BANKS if who in BANKS else NODES
+        group = BANKS if who in BANKS else world.names
         alive = [name for name in group if world.machines[name].life is not None]
         leader = world.leader()
         if who == LEADER and leader is not None:
@@ -147,7 +147,7 @@ class Injector:
                 world.disks[who].replaced()
                 self.starts_later(who, fault.for_s)
             case "blackout":
-                everybody = NODES if fault.who == "nodes" else (*NODES, *BANKS)
+                everybody = world.names if fault.who == "nodes" else (*world.names, *BANKS)
                 alive = [name for name in everybody if world.machines[name].life is not None]
                 for name in alive:
                     self._die(name, fault.for_s * world.rng.uniform(0.5, 1.5), power=True)
@@ -167,7 +167,7 @@ class Injector:
                 self._lasts(fault, of, stand_still, usual=False, value=True)
             case "cut" | "one-way cut" | "isolate" | "deposed":
                 if fault.kind in ("isolate", "deposed"):
-                    group = NODES if fault.kind == "deposed" else tuple(world.machines)
+                    group = world.names if fault.kind == "deposed" else tuple(world.machines)
                     others = [name for name in group if name != who]
                     ways = [(who, other) for other in others] + [(other, who) for other in others]
                 else:
@@ -194,7 +194,7 @@ class Injector:
                 self._lasts(fault, ("delay",), _putting(net, "delay_s"), usual=USUAL_DELAY_S, value=slow)
             case "slow disk":
                 slow = (0.005, fault.size)
-                for name in NODES if who == "nodes" else (who,):
+                for name in world.names if who == "nodes" else (who,):
                     put = _putting(world.stores.get(name) or world.disks[name], "sync_s")
                     self._lasts(fault, ("sync", name), put, usual=USUAL_SYNC_S, value=slow)
             case "slow database":

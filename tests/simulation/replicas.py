@@ -231,6 +231,8 @@ class Cluster(VirtualCluster):
     ) -> None:
         super().__init__(seed)
         self.nodes = nodes
+        self.rows: dict[str, tuple[str, ...]] = {}
+        """What a node's file lists at its next start, unless that is all nodes."""
         self.rng = rng = self.stream("replicas")
         self.net.delay_s = (0.0002, 0.01)
         if unruly:
@@ -279,7 +281,7 @@ class Cluster(VirtualCluster):
         disk = self.disks[node]
         log = self.raft_log(
             node,
-            self.nodes,
+            self.rows.get(node, self.nodes),
             disk,
             lambda: SlowPump(self.loop, disk),
             SMALL,

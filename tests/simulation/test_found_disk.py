@@ -140,7 +140,7 @@ def test_else_that_would_be_noticed(log_type: type[RaftLog]) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_disk_that_was_not_mounted_is_no_old_one(seed: int) -> None:
-    """A unit file starts the node again and again, until somebody mounts it."""
+    """The node is started again and again, and waits, until somebody mounts it."""
 
     cluster = Cluster(seed)
 
@@ -152,13 +152,15 @@ def test_a_disk_that_was_not_mounted_is_no_old_one(seed: int) -> None:
         node = cluster.rng.choice(cluster.nodes)
         cluster.kill(node, power=False)
         mounted, cluster.disks[node] = cluster.disks[node], cluster.new_disk(node)
-        for count in range(1, 51):
+        refused = []
+        for _ in range(20):
             await acknowledged(cluster, 1)
             await cluster.start(node)
-            await cluster.until(lambda count=count: len(cluster.fatal) == count)
-            await asyncio.sleep(0.1)
+            await acknowledged(cluster, 30)
+            await cluster.until(lambda: cluster.logs[node].trouble)
+            refused.append(cluster.logs[node].trouble)
+            assert not cluster.journals[node].has_history
             cluster.kill(node, power=False)
-        refused, cluster.fatal = cluster.fatal, []
         cluster.disks[node] = mounted
         found = [] if await cluster.settle() else ["the cluster does not come to rest"]
         found += cluster.violations()

@@ -30,6 +30,7 @@ def world() -> Iterator[Any]:
         disks={},
         stores={"oak": Store(random.Random(0), ())},
         behaviours={"oak": Behaviour()},
+        names=NODES,
         leader=lambda: "n1",
         is_down=False,
         heard=[],

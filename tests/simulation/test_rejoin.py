@@ -195,20 +195,20 @@ def two_of_three_disks_are_lost(log_type: type[RaftLog]) -> tuple[str | None, li
         leader = cluster.leader()
         await cluster.start(NODES[2])
         await asyncio.sleep(5.0)
-        return leader, cluster.fatal
+        return leader, [log.trouble for log in cluster.logs.values() if log.trouble]
 
     return cluster.perform(main())
 
 
 def test_lost_disks_found_no_cluster_anew_while_the_one_that_remembers_is_away() -> None:
-    leader, fatal = two_of_three_disks_are_lost(RaftLog)
+    leader, troubles = two_of_three_disks_are_lost(RaftLog)
     assert leader is None
-    assert len(fatal) == 2
-    assert all("was a member of this cluster, as n3 knows" in line for line in fatal)
+    assert len(troubles) == 2
+    assert all("was a member of this cluster" in line for line in troubles)
 
 
 def test_else_that_would_be_noticed() -> None:
-    leader, _fatal = two_of_three_disks_are_lost(RashRaftLog)
+    leader, _troubles = two_of_three_disks_are_lost(RashRaftLog)
     assert leader is not None
 
 

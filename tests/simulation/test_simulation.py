@@ -127,6 +127,16 @@ def test_the_disasters_happen(seeds: dict[str, Any]) -> None:
 
 
 @pytest.mark.timeout(LASTS_AT_MOST_S)
+def test_nor_while_the_members_change() -> None:
+    with begun("--seeds", str(SEEDS // 15), "--members", "--json") as process:
+        output, errors = process.communicate(timeout=LASTS_AT_MOST_S)
+    assert process.returncode == 0, errors[-2000:]
+    seeds = json.loads(output)
+    assert not seeds["found"]
+    assert all(seeds["counts"].get(f"lists of {count} members") for count in (3, 4, 5)), seeds["counts"]
+
+
+@pytest.mark.timeout(LASTS_AT_MOST_S)
 @pytest.mark.parametrize("name", VARIANTS)
 def test_what_is_wrong_is_noticed(caught: dict[str, dict[str, Any]], name: str) -> None:
     assert set(caught[name]) == set(VARIANTS[name].caught_by)

@@ -17,6 +17,7 @@ from unittest.mock import patch
 from outlast.cluster.lab.virtual.cluster import API_PORT, PARTICIPANT_PORT, VirtualCluster
 from outlast.cluster.lab.virtual.libraries import libraries_live_in
 from outlast.cluster.lab.virtual.machines import NOBODY, Life
+from outlast.cluster.replication.counting import COUNTS
 from outlast.cluster.replication.guard import Guard
 from outlast.cluster.replication.journal import JournalSettings
 from outlast.cluster.replication.log import CannotStart
@@ -40,10 +41,11 @@ from tests.simulation.checkers import CHECKERS, Checker
 from tests.simulation.clients import ACCOUNTS, Client
 from tests.simulation.customers import Customers
 from tests.simulation.database import DATABASE_PORT, Session
-from tests.simulation.faults import APPLICATIONS, BANKS, CLIENTS, DATABASES, NODES, SAGAS, Miss, Plan, Strain
+from tests.simulation.faults import APPLICATIONS, BANKS, CLIENTS, DATABASES, NODES, SAGAS, SPARES, Miss, Plan, Strain
 from tests.simulation.http import NoAnswer, call
 from tests.simulation.injection import Injector
 from tests.simulation.logs import Log, follows_from_faults
+from tests.simulation.operators import edit_files, operate
 from tests.simulation.pumps import SlowPump
 from tests.simulation.recovery import Recovery
 from tests.simulation.sagas import Completions, SagaClient
@@ -97,6 +99,7 @@ class World(VirtualCluster):
     def __init__(self, seed: int, plan: Plan, classes: Classes, *, tracing: bool) -> None:
         super().__init__(seed)
         self.plan = plan
+        self.names = (*NODES, *SPARES) if plan.changes else NODES
         self.classes = classes
         self.tracing = tracing
         self.trace: list[str] = []
@@ -122,11 +125,12 @@ class World(VirtualCluster):
         """There is no cluster, or not yet another one."""
         self.recovering = False
         """What was lost is not found out yet."""
-        self.understands = {name: OLDEST if name in plan.old else NEWEST for name in NODES}
+        self.understands = {name: OLDEST if name in plan.old else NEWEST for name in self.names}
         """What the software of each node understands, when it runs next at the latest."""
         self._begun: set[str] = set()
+        self._lists: set[int] = set()
         rng = self.stream("settings")
-        for index, name in enumerate(NODES, start=1):
+        for index, name in enumerate(self.names, start=1):
             self.add(name, f"127.0.1.{index}")
             self.disks[name] = NodeDisk(self, name, self.stream(f"disk {name}"))
         self._waits = {}
@@ -189,6 +193,9 @@ class World(VirtualCluster):
             self.net.count("states from a snapshot")
         for listener in listeners:
             listener(*about)
+        if what == "applied_index" and about[3][0] == COUNTS and about[1] not in self._lists:
+            self._lists.add(about[1])
+            self.net.count(f"lists of {about[3].count(b',') + 1} members")
         if what == "applied" and isinstance(about[1].entry, Begun | Opened) and about[1].verdict is Verdict.APPLIED:
             self._begun.add(about[1].entry.gid)
 
@@ -207,7 +214,7 @@ class World(VirtualCluster):
             return
         life = self.begin(name)
         self.note(name, f"starts, life {self.machines[name].lives}")
-        self.on(name, self._run_node(name, life) if name in NODES else self._run_bank(name))
+        self.on(name, self._run_node(name, life) if name in self.names else self._run_bank(name))
 
     def end(self, name: str, *, power: bool) -> None:
         """It dies."""
@@ -215,7 +222,7 @@ class World(VirtualCluster):
             return
         self.note(name, "has no power" if power else "is killed")
         super().end(name, power=power)
-        if name in NODES:
+        if name in self.names:
             disk = self.disks[name]
             if power:
                 disk.lose_power()
@@ -271,7 +278,7 @@ class World(VirtualCluster):
 
         log = self.raft_log(
             name,
-            NODES,
+            [peer.id for peer in config.nodes],
             disk,
             lambda: SlowPump(self.loop, disk),
             self.journal_settings,
@@ -279,7 +286,7 @@ class World(VirtualCluster):
             journal_type=watched_journal(self, name, self.classes.journal),
             settings=self._raft,
             guard=self.classes.guard(),
-            rejoin=disk.was_lost and not disk._names,
+            rejoin=disk.was_lost and not disk._names and not self.plan.changes,
             understands=config.compatibility.announced,
             on_fatal=fatal,
         )
@@ -432,6 +439,10 @@ class World(VirtualCluster):
             self.clients[name] = self._kind_of(name)(self, name, self.stream(name))
             self._run_client(name)
         self.injector.schedule(self.loop.now_s)
+        if self.plan.changes:
+            self._editing = self.loop.create_task(edit_files(self))
+            for who in ("one operator", "another"):
+                self.on("admin", operate(self, who))
         if self.plan.disaster is not None:
             self.loop.create_task(self.classes.recovery(self, self.plan.disaster, self.loop.now_s).run())
         await self._until(self.loop.now_s + self.plan.heal_s)
@@ -478,7 +489,7 @@ class World(VirtualCluster):
                 self.upgrade(name, 0.1, gracefully=False)
         self.injector.heal()
         self.net.heal()
-        for name in (*self.servers, *NODES, *BANKS):
+        for name in (*self.servers, *self.names, *BANKS):
             machine = self.machines[name]
             if name in self.disks:
                 disk = self.disks[name]
@@ -517,7 +528,7 @@ class World(VirtualCluster):
             return f"{[name for name, client in self.clients.items() if not client.done]} were not served"
         if self.recovering:
             return "what was lost is not found out"
-        up = [name for name in NODES if name != self.plan.left_out]
+        up = [name for name in self.names if name != self.plan.left_out]
         if any(name not in self.nodes for name in up):
             return "a node is down"
         for name in up:
@@ -548,8 +559,8 @@ class World(VirtualCluster):
         store, behaviour = self.stores[bank], self.behaviours[bank]
         if store.sync_s[1] > 0.01 or store.fail_next or behaviour != Behaviour():
             return False
-        well = [name for name in (*NODES, bank) if self.machines[name].life and not self.machines[name].paused]
-        if bank not in well or len(well) < 3:
+        well = [name for name in (*self.names, bank) if self.machines[name].life and not self.machines[name].paused]
+        if bank not in well or len(well) < (len(self.names) + 1 if self.plan.changes else 3):
             return False
         if any(not net.passes(one, other) for one in well for other in well if one != other):
             return False

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from outlast.cluster.replication.log import Leadership, NotProposed, ProposalUnknown, StateMachine
+from outlast.cluster.replication.log import Leadership, Member, NotProposed, ProposalUnknown, StateMachine
 from outlast.coordinator.levels import NEWEST
 
 
@@ -59,6 +59,12 @@ class HandLog:
 
     def joining(self) -> frozenset[str]:
         return self.joiners
+
+    def members(self) -> dict[str, Member]:
+        return dict.fromkeys(self._replicas.nodes, Member(counts=True))
+
+    def name_members(self) -> None:
+        pass
 
     async def transfer(self) -> bool:
         return await self._replicas.transfer(self.node)

@@ -95,7 +95,7 @@ def after_severity(arguments):
 def test_the_codes_of_a_node():
     from outlast.coordinator import errors
 
-    modules = trees("coordinator", without="client")
+    modules = trees("coordinator", without="client") + trees("cluster/replication")
     given = said(modules, lambda _, call: keyword(call, "code"))
     own = {kind.code for kind in vars(errors).values() if isinstance(kind, type) and hasattr(kind, "code")}
     by_status = {"not_found", "method_not_allowed"}  # where the HTTP server says no

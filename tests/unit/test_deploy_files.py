@@ -62,20 +62,13 @@ def started(words: list[str]) -> tuple[str, bool]:
     return str(arguments.config), arguments.rejoin
 
 
-def test_containers_start_a_node(tmp_path: Path) -> None:
+def test_containers_start_a_node() -> None:
     compose = yaml.safe_load((FILES / "compose.yaml").read_text())
     assert started(shlex.split(compose["services"]["outlast"]["command"])) == ("/etc/outlast/node.toml", False)
 
     *_, pods = yaml.safe_load_all((FILES / "kubernetes.yaml").read_text())
     (container,) = pods["spec"]["template"]["spec"]["containers"]
-    (tmp_path / "outlast").write_text('#!/bin/sh\necho "$@"\n')
-    (tmp_path / "outlast").chmod(0o755)
-    for lost, rejoins in ((None, False), ("outlast-1", False), ("outlast-0", True)):
-        environment = {"PATH": f"{tmp_path}:/usr/bin:/bin", "OUTLAST_NODE": "outlast-0"}
-        environment |= {} if lost is None else {"REJOIN": lost}
-        words = [*container["command"], *container["args"]]
-        said = subprocess.run(words, env=environment, capture_output=True, text=True, check=True).stdout
-        assert started(said.split()) == ("/etc/outlast/node.toml", rejoins)
+    assert started(container["args"]) == ("/etc/outlast/node.toml", False)
 
 
 KUBECTL = """#!/bin/sh

@@ -19,9 +19,10 @@ from pysyncobj.transport import Transport
 from outlast.cluster.replication import raft
 from outlast.cluster.replication.guard import Guard
 from outlast.cluster.replication.journal import JournalHandlers
+from outlast.cluster.replication.marker import Marker
 from outlast.cluster.replication.raft_journal import RaftJournal
 from outlast.cluster.replication.settings import RaftSettings
-from outlast.cluster.replication.voter_status import Marker, Standing
+from outlast.cluster.replication.voter_status import Standing
 from tests.simulation.pumps import instant_journal
 
 METHODS = {
@@ -50,6 +51,7 @@ METHODS = {
 ATTRIBUTES = {
     "_SyncObj__lastResponseTime",
     "_SyncObj__newAppendEntriesTime",
+    "_SyncObj__otherNodes",
     "_SyncObj__raftCommitIndex",
     "_SyncObj__raftCurrentTerm",
     "_SyncObj__raftElectionDeadline",
@@ -58,6 +60,7 @@ ATTRIBUTES = {
     "_SyncObj__raftMatchIndex",
     "_SyncObj__raftNextIndex",
     "_SyncObj__raftState",
+    "_SyncObj__readonlyNodes",
     "_SyncObj__selfNode",
     "_SyncObj__serializer",
     "_SyncObj__transferInProgress",
@@ -188,6 +191,7 @@ def _nothing(*_: object) -> None:
 def replica(journal: Any) -> tuple[raft.Replica, NoTransport, list[bytes]]:
     transport, applied = NoTransport(), []
     peers = [raft.Peer("n2", 1), raft.Peer("n3", 2)]
+    journal.count(frozenset({"n1", "n2", "n3"}), None)
     node = raft.Replica(
         node=raft.Peer("n1", 0),
         peers=peers,

@@ -11,19 +11,11 @@ import pytest
 from outlast.cluster.lab.virtual.disk import SimulatedDisk
 from outlast.cluster.replication.disk import File, RealDisk
 from outlast.cluster.replication.log import CannotStart
+from outlast.cluster.replication.marker import Marker, StandingRefused, counts, load, store
 from outlast.cluster.replication.raft_journal import RaftJournal
 from outlast.cluster.replication.segments import SyncFailed
 from outlast.cluster.replication.snapshot import Snapshots
-from outlast.cluster.replication.voter_status import (
-    Incarnation,
-    Marker,
-    Standing,
-    StandingRefused,
-    at_start,
-    counts,
-    load,
-    store,
-)
+from outlast.cluster.replication.voter_status import Incarnation, Standing, at_start
 from tests.simulation.pumps import instant_journal
 from tests.support.recorder import Recorder
 from tests.unit.test_raft import Alone, alone
@@ -159,18 +151,17 @@ def test_what_is_refused(
 # Who the nodes are.
 
 
-@pytest.mark.parametrize("marker", [VOTER, EMPTY])
 @pytest.mark.parametrize("members", [FIVE, frozenset({"n1", "n2"}), frozenset({"n1", "n2", "n4"})])
-def test_who_has_a_history_has_it_with_the_same_nodes(
-    disk: SimulatedDisk, marker: Marker, members: frozenset[str]
-) -> None:
-    store(disk, marker)
-    with pytest.raises(
-        StandingRefused, match="of a cluster whose members are n1, n2, n3, and n1's configuration lists"
-    ):
-        begin(disk, members=members, has_log=True, has_history=True)
-    assert load(disk) == marker
-    assert begin(disk, has_log=True, has_history=True) == marker
+def test_a_voter_remembers_the_founders_whatever_its_file_lists(disk: SimulatedDisk, members: frozenset[str]) -> None:
+    store(disk, VOTER)
+    assert begin(disk, members=members, has_log=True, has_history=True) == VOTER
+    assert load(disk) == VOTER
+
+
+def test_an_empty_node_with_another_list_is_not_let_in_for_the_one_that_it_had(disk: SimulatedDisk) -> None:
+    store(disk, EMPTY)
+    found = begin(disk, members=FIVE, has_log=True, has_history=True, nonce=OTHER)
+    assert found == replace(EMPTY, members=FIVE, nonce=OTHER)
 
 
 def test_who_has_none_may_correct_its_list(disk: SimulatedDisk) -> None:
@@ -414,16 +405,24 @@ def test_a_crash_between_a_snapshot_and_the_log_that_follows_it_is_no_damage_to_
     joining(scenario, instant_journal(disk))
 
 
-def test_a_node_that_is_known_and_was_not_told_to_rejoin_ends() -> None:
+def test_a_node_that_is_known_takes_nothing_until_it_is_told_to_rejoin() -> None:
     async def scenario(node: Alone) -> None:
+        node.log.rejoin()  # too early: in a new cluster, it would keep the nodes from ever founding it
         node.transport.stand("n2", history=True, knows=True)
-        await asyncio.sleep(0.01)
-        assert node.transport.stopped
+        await _joins(node)
+        assert "n1 was a member of this cluster, and its log is not in /simulated" in node.log.trouble
+        assert "outlast members rejoin n1" in node.log.trouble
+        assert not node.machine.commands
+        assert not any(said["history"] for said in node.transport.said("standing"))
+        node.log.rejoin()
+        await asyncio.sleep(0.1)
+        await _joins(node)
+        assert node.log.trouble is None
+        assert node.machine.commands == [b"x"]
 
-    (error,) = joining(scenario).fatal
-    assert isinstance(error, CannotStart)
-    assert "n1 was a member of this cluster, as n2 knows, and its log is not in /simulated" in str(error)
-    assert "outlast start n1 --rejoin" in str(error)
+    disk = SimulatedDisk(random.Random(1))
+    assert not joining(scenario, instant_journal(disk)).fatal
+    assert load(disk).rejoin
 
 
 def test_who_meets_another_node_later_has_joined_when_it_has(disk: SimulatedDisk) -> None:

@@ -18,7 +18,7 @@ from typing import Any, Final
 from ...local.process import ProcessTrouble
 from ...replication.clock_differences import ASK_EVERY_S
 from ...replication.disk import RealDisk
-from ...replication.voter_status import load
+from ...replication.marker import load
 from ..history import History
 from ..processes import CLIENTS
 from .set_clock import has_seen, set_clock

@@ -110,7 +110,7 @@ class VirtualCluster:
         return log_type(
             node=node,
             peers=[other for other in nodes if other != node],
-            transport=VirtualTransport(self.transports, node),
+            transport=VirtualTransport(self.transports, node, nodes),
             journal=journal,
             clock=self.machines[node],
             **more,

@@ -6,6 +6,7 @@ that dies its peers are told at once, of a machine without power not before that
 """
 
 import zlib
+from collections.abc import Collection
 
 from ...replication.guard import Message
 from ...replication.raft_messages import decode, encode
@@ -144,7 +145,7 @@ class Transports:
 
     def _connect(self, one: str, other: str) -> None:
         pair = frozenset({one, other})
-        if not pair <= set(self.ends):
+        if not all(node in self.ends and pair.issubset(self.ends[node].listed) for node in pair):
             return
         if not (self.net.passes(one, other) and self.net.passes(other, one)):
             return  # healing a cut tries again
@@ -188,7 +189,7 @@ class Transports:
 
     def _refuse(self, node: str, dead: str) -> None:
         end = self.ends.get(node)
-        if dead not in self.ends and end is not None and self.net.machines[dead].powered:
+        if dead not in self.ends and end is not None and dead in end.listed and self.net.machines[dead].powered:
             self.loop.call_soon(end.refused_by, dead, context=end.life.context.copy())
 
     def _changed(self) -> None:
@@ -207,10 +208,11 @@ class Transports:
 
 
 class VirtualTransport:
-    """The `Transport` of one node, in one life."""
+    """The `Transport` of one node, in one life. It is connected only to `listed` nodes that list it, too."""
 
-    def __init__(self, transports: Transports, node: str) -> None:
+    def __init__(self, transports: Transports, node: str, listed: Collection[str]) -> None:
         self.node = node
+        self.listed = listed
         self._transports = transports
         self._handlers: Handlers | None = None
         life = LIFE.get()

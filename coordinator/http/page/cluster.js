@@ -5,6 +5,7 @@ import { byId, make, say, show } from "./dom.js";
 import { age, listed, now, plural } from "./words.js";
 
 const LONG_MS = 60_000; // decided for longer, and undelivered, a transaction needs a person
+const UNDER_WAY = 100; // so many entries may be on their way to a node that keeps up
 
 /** One sentence that says how the cluster is, and one for the transactions. */
 export function showHeadline(cluster, overview, participants) {
@@ -12,7 +13,8 @@ export function showHeadline(cluster, overview, participants) {
   const all = cluster.nodes.length;
   const lead = up === 0 ? "No node answers" : cluster.leader === null ? "No node leads" : `${cluster.leader} leads`;
   const rest = up === all ? (all === 1 ? "the only node runs" : `all ${all} nodes run`) : `${up} of ${all} nodes run`;
-  say(byId("headline"), up === 0 ? lead : `${lead}, ${rest}`);
+  const members = cluster.nodes.filter((node) => node.counts !== false).length;
+  say(byId("headline"), up === 0 ? lead : `${lead}, ${rest}${members < all ? `, ${members} count` : ""}`);
   say(byId("name"), `cluster ${cluster.cluster}`);
   say(byId("subline"), cluster.trouble ?? [work(cluster, overview), silent(participants ?? [])].join(" "));
   document.title = `${lead} · ${cluster.cluster} · Outlast`;
@@ -23,7 +25,7 @@ function work(cluster, overview) {
     return "None runs, or this browser cannot reach them. This page goes on asking.";
   }
   if (cluster.leader === null) {
-    return "Nothing is decided until more than half of the nodes run and have elected a leader.";
+    return "Nothing is decided until more than half of the nodes that count run and have elected a leader.";
   }
   if (overview === null) return "";
   const { undecided, undelivered, stuck } = overview;
@@ -42,18 +44,28 @@ function silent(participants) {
   return names.length ? `${listed(names)} ${names.length === 1 ? "does" : "do"} not answer.` : "";
 }
 
-/** The nodes as cards. start: the command that starts one again, where there is such a command. */
-export function showNodes(cluster, start) {
-  show(byId("nodes"), [cluster.nodes, cluster.node, start], () => cluster.nodes.map((node) => {
+/** The nodes as cards. start: the command that starts one again, where there is one. rows: the leader's. */
+export function showNodes(cluster, start, rows = []) {
+  const notes = cluster.nodes.map((node) => standing(node, rows.find((row) => row.id === node.id)?.behind));
+  const nodes = cluster.nodes.map(({ behind, ...node }) => node);
+  show(byId("nodes"), [nodes, notes, cluster.node, start], () => nodes.map((node, place) => {
     const state = !node.reachable ? "gone" : node.role;
     return make("li", { class: `node ${state}` },
       make("strong", {}, node.id),
       make("span", { class: "role" }, node.reachable ? node.role : "does not answer"),
       make("a", { class: "quiet", href: node.url, "data-key": node.id }, new URL(node.url).host),
       node.id === cluster.node ? make("small", { class: "quiet" }, "tells this page") : null,
+      notes[place] ? make("small", { class: "quiet standing" }, notes[place]) : null,
       !node.reachable && start ? make("code", {}, `${start} ${node.id}`) : null,
       node.trouble && make("small", { class: "trouble" }, node.trouble));
   }));
+}
+
+/** Whether a node counts, and how far it is behind, unless it is a member that keeps up. */
+function standing({ counts, role }, behind) {
+  const isShown = Number.isInteger(behind) && (counts === false || role === "joining" || behind > UNDER_WAY);
+  const entries = isShown && `${behind.toLocaleString()} ${behind === 1 ? "entry" : "entries"} behind`;
+  return [counts === false && "does not count", entries].filter(Boolean).join(", ");
 }
 
 /** The participants, those in trouble first. */

@@ -16,7 +16,7 @@ const PARTICIPANTS_MS = 4000;
 const HURRY_MS = 100; // after a kill, to see how soon another node leads
 const SHARE = 20; // a node that is slow to answer is asked less often: it works on this page for a twentieth of the time
 
-const known = { cluster: null, overview: null, participants: null };
+const known = { cluster: null, overview: null, participants: null, members: [] };
 let participantsAt = -Infinity;
 let killed = null; // which node, when, and in which epoch it led
 let timer;
@@ -81,7 +81,7 @@ async function look(mine) {
   announce(cluster);
   Object.assign(known, { cluster, overview });
   showHeadline(cluster, overview, known.participants);
-  showNodes(cluster, overview?.start);
+  showNodes(cluster, overview?.start, cluster.leader === cluster.node ? cluster.nodes : known.members);
   byId("kill").hidden = !overview?.may_kill || cluster.leader === null;
   if (!killed && overview) {
     showFigures(overview);
@@ -102,14 +102,17 @@ function showSilence(cluster) {
   forgetResult();
 }
 
-async function lookAtParticipants({ leader }) {
+async function lookAtParticipants({ leader, node }) {
   if (leader !== null && performance.now() - participantsAt < PARTICIPANTS_MS) return;
   participantsAt = leader === null ? -Infinity : performance.now();
   try {
     known.participants = leader === null ? null : (await ask("/v1/participants")).participants;
+    known.members = leader === null || leader === node ? [] : (await ask("/v1/members")).nodes;
   } catch (error) {
     if (!(error instanceof Trouble) || error.wantsToken) throw error;
-    known.participants = null; // the leader is gone: the next headline says so
+    known.members = [];
+    // The leader is gone, and the next headline says so; or it has older software, without that route.
+    if (error.status !== 404) known.participants = null;
   }
   showParticipants(known.participants);
 }

@@ -7,14 +7,14 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from tests.simulation.checkers.base import Checker
-from tests.simulation.faults import BANKS, NODES, Disaster, Fault, Miss
+from tests.simulation.faults import BANKS, Disaster, Fault, Miss
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
 
 def _nobody(world: "World", fault: Fault, who: str) -> bool:
-    group = BANKS if who in BANKS else (*NODES, *BANKS) if who == "all" else NODES
+    group = BANKS if who in BANKS else (*world.names, *BANKS) if who == "all" else world.names
     return all(world.machines[name].life is None for name in group)
 
 

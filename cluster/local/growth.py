@@ -1,0 +1,58 @@
+"""Gives a running local cluster further nodes, as an operator would: rows in all files, and one restart after another.
+
+Each step looks at what is there, so a second call goes on where an interrupted one has stopped.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from .cluster import LEADER_S, LocalCluster
+from .layout import add_rows, locked, require_room
+from .process import TooLate
+from .starting import require_alive
+
+_LOOK_S: Final = 0.05
+
+
+async def grow(cluster: LocalCluster, new: Sequence[str], counting: Sequence[str], say: Callable[[str], None]) -> None:
+    """Let the `new` nodes run, and all that count list them. They only read then. Raises `ProcessTrouble`."""
+    # Two commands that restarted one node each could leave no majority.
+    async with locked(cluster.data, "growing"):
+        cluster.read_nodes()
+        cluster.refresh()
+        require_room(cluster.configs, new)
+        if set(new) <= set(counting):
+            return
+        add_rows(cluster.data, new)
+        cluster.read_nodes()
+        old = [node for node in cluster.nodes if node in counting]
+        for node in (*old, *new):
+            if not cluster.process(node).alive:
+                say(f"starting {node}")
+                # It does not wait to be accepted: the others may not list it yet.
+                await cluster.start_node(node, accepted=False)
+        leader = await cluster.wait_for_leader()
+        for node in sorted(cluster.running, key=lambda node: node == leader.node):
+            says = await cluster.status(node)
+            if says is None or len(says["nodes"]) < len(cluster.nodes):
+                for each in old:
+                    await _ready(cluster, each)
+                say(f"restarting {node}, so that it reads the new rows")
+                await cluster.stop_node(node)
+                await cluster.start_node(node, accepted=False)
+
+
+async def _ready(cluster: LocalCluster, node: str) -> None:
+    """Return when this node follows a leader, or leads. Raises `ProcessTrouble`."""
+    until_s = time.monotonic() + LEADER_S
+    says: dict[str, Any] = {}
+    while time.monotonic() < until_s and not says.get("trouble"):
+        require_alive(cluster.process(node))
+        says = await cluster.status(node) or {}
+        if says.get("ready"):
+            return
+        await asyncio.sleep(_LOOK_S)
+    why = says.get("trouble") or "see `outlast status`"
+    raise TooLate(f"{node} is not ready, so no other node may restart: {why}. Then repeat this command")
