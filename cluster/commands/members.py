@@ -84,8 +84,11 @@ async def _change(
 
 async def _rejoin(arguments: argparse.Namespace, caller: Caller) -> int:
     def joining(says: _Cluster) -> str | None:
-        leaderless = "" if says["leader"] or says.get("trouble") else ", and needs a leader: most nodes must run"
-        return f"{says['node']} is catching up{leaderless}" if says["role"] == "joining" else None
+        if says["role"] != "joining":
+            return None
+        if says["leader"] or says.get("trouble"):
+            return f"{says['node']} is catching up"
+        return f"{says['node']} needs a leader: most members must run, and its file must list them all"
 
     for node in _named(arguments):
         answer = await _repeat(arguments, caller, "POST", f"{_path(node)}/rejoin", joining)

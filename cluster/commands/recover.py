@@ -88,7 +88,7 @@ async def _recover_local(arguments: argparse.Namespace) -> int:
     if cluster.running:
         raise ProcessTrouble(
             f"{', '.join(cluster.running)} runs; recovering is for a cluster that is down: `outlast kill` them, or, if "
-            "they are a majority, let the others come back with --rejoin"
+            "they are a majority, let the others come back with `outlast members rejoin`"
         )
     configs = cluster.configs
     if len(configs) == 1:

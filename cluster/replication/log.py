@@ -13,10 +13,13 @@ the leader to its owner. It promises three things:
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Final, Protocol
 
 MAX_COMMAND_BYTES = 4 * 1024 * 1024
 """The largest command that an implementation takes unless its settings say otherwise: larger ones are `NotProposed`."""
+
+REJOIN: Final = "start the node again, and let it in by `outlast members rejoin` (`outlast help OPERATIONS`)"
+"""What to do once a node's folder was moved away, for people."""
 
 OnFatal = Callable[[BaseException], None]
 """Called once, on the event loop, with the reason why a log cannot go on: the node should end, and be started again."""

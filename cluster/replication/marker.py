@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from .disk import Disk, RealDisk
-from .log import CannotStart
+from .log import REJOIN, CannotStart
 from .segments import SyncFailed
 
 _NAME: Final = "standing"
@@ -69,7 +69,7 @@ def load(disk: Disk) -> Marker | None:
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise StandingRefused(
             f"{disk.where(_NAME)} is damaged ({error}): it is not known whether this node may vote. Move "
-            f"{disk.where()} away, and start the node with --rejoin (`outlast help OPERATIONS`)"
+            f"{disk.where()} away, {REJOIN}"
         ) from error
 
 

@@ -16,10 +16,21 @@ from .clock import Clock
 from .counting import ROW
 from .disk import NO_ROOM
 from .guard import Message
+from .log import REJOIN
 from .marker import Marker, StandingRefused, store
 from .raft_journal import RaftJournal
 from .settings import RaftSettings
-from .voter_status import FIXED, NONCE_BYTES, Incarnation, Standing, at_start, how_to_rejoin, joined_in, listed
+from .voter_status import (
+    FIXED,
+    NONCE_BYTES,
+    Incarnation,
+    Standing,
+    at_start,
+    how_to_rejoin,
+    joined_in,
+    listed,
+    unlisted,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -136,8 +147,7 @@ class Membership:
             StandingRefused(
                 f"{self._journal.disk.where()} is an old folder of {self._node}: the node has rejoined without it "
                 f"(entry {latest.since}), and what it has promised since is not in there. Put the newer folder in "
-                f"place; or if that is lost, move this one away, and start {self._node} with --rejoin "
-                "(`outlast help OPERATIONS`)"
+                f"place; or if that is lost, move this one away, {REJOIN}"
             )
         )
         return True
@@ -283,7 +293,11 @@ class Membership:
         is_new = wanted.voter and not self._standing.is_voter
         self._standing.marker = wanted
         if is_new and not self._over:
-            counts = self._node in self._journal.counting.nodes
+            counting = self._journal.counting.nodes
+            counts = self._node in counting
+            if counts and not counting <= wanted.members:
+                # It has come with an old file. The cluster must not rely on a node that cannot reach every leader.
+                raise unlisted(self._journal.disk, self._node, counting, wanted.members)
             what = "counts from now on" if counts else f"only reads; to let it count: outlast members add {self._node}"
             _log.warning("%s: this node %s", self._node, what)
             for peer in sorted(self._owner.reachable()):

@@ -228,8 +228,7 @@ class RaftLog:
             found = recover(snapshots, journal, self._machine.restore)
             counting = journal.count(marker.members, None if found is None else found[0].joined)
             if marker.voter and not counting.nodes <= rows:
-                remedy = "Put the rows back: a row may go once this node has seen `outlast members remove` of it"
-                raise unlisted(journal.disk, self._node, counting.nodes, rows, remedy)
+                raise unlisted(journal.disk, self._node, counting.nodes, rows)
             self._standing = self._standing_type(self._node, self._peers, marker, counting)
             return journal, snapshots, found
         except BaseException:

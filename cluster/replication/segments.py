@@ -26,7 +26,7 @@ from typing import Final, NoReturn
 
 from . import records
 from .disk import NO_ROOM, Disk, File
-from .log import CannotStart
+from .log import REJOIN, CannotStart
 from .log_entries import Log, OutOfTurn, State
 from .records import (
     HEADER_BYTES,
@@ -60,8 +60,7 @@ class JournalCorrupt(JournalRefused):
     def __init__(self, disk: Disk, name: str, offset: int, why: str) -> None:
         super().__init__(
             f"{disk.where(name)} is damaged at byte {offset}: {why}. What this node has acknowledged may be lost with "
-            f"it, so it must not vote with what is left: move {disk.where()} away, and start the node with --rejoin "
-            "(`outlast help OPERATIONS`)"
+            f"it, so it must not vote with what is left: move {disk.where()} away, {REJOIN}"
         )
         self.name = name
         self.offset = offset

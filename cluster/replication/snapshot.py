@@ -31,7 +31,7 @@ from typing import Final
 import msgpack
 
 from .disk import Disk, File
-from .log import CannotStart, NeedsNewer
+from .log import REJOIN, CannotStart, NeedsNewer
 from .log_entries import Entry
 from .raft_journal import RaftJournal
 from .segments import SyncFailed
@@ -300,7 +300,4 @@ def recover(
     return None
 
 
-_WAY_BACK: Final = (
-    "what this node has acknowledged may be lost: move the folder away, and start the node with --rejoin "
-    "(`outlast help OPERATIONS`)"
-)
+_WAY_BACK: Final = f"what this node has acknowledged may be lost: move the folder away, {REJOIN}"

@@ -89,6 +89,7 @@ from typing import Final, NamedTuple
 from .counting import Counting
 from .disk import Disk
 from .guard import Message
+from .log import REJOIN
 from .log_entries import Entry
 from .marker import Marker, StandingRefused, load, store
 
@@ -151,8 +152,7 @@ def at_start(
     if found is not None and found.voter and not has_log:
         raise StandingRefused(
             f"{disk.where()} is that of a node that has voted, and its log is gone from there. Put it back; or if it "
-            "is lost, move the folder away, and start the node with --rejoin (`outlast help OPERATIONS`). Nothing was "
-            "changed"
+            f"is lost, move the folder away, {REJOIN}. Nothing was changed"
         )
     if rejoin and has_history and found is not None and not found.voter:
         raise StandingRefused(
@@ -192,7 +192,12 @@ FIXED: Final = (
 """The reason for refusing a changed list of nodes, for people."""
 
 
-def unlisted(disk: Disk, node: str, members: Iterable[str], rows: Iterable[str], remedy: str) -> StandingRefused:
+_LACKING: Final = "Give it the rows of all: one may go once this node has seen `outlast members remove` of it"
+
+
+def unlisted(
+    disk: Disk, node: str, members: Iterable[str], rows: Iterable[str], remedy: str = _LACKING
+) -> StandingRefused:
     """The refusal of a file whose rows do not fit the members that its node's folder names."""
     return StandingRefused(
         f"{disk.where()} is of a cluster whose members are {listed(members)}, and {node}'s configuration lists "

@@ -66,7 +66,7 @@ class Members(RouteGroup):
         if told is None:
             raise Conflict(
                 f"{self._config.node} has no connection to {node}: start {node} with an empty folder, at the address "
-                "that the other nodes' files have for it. Nothing was changed",
+                "that the other nodes' files have for it; if it has ended, its log says why. Nothing was changed",
                 code="not_connected",
             )
         return told

@@ -1,6 +1,6 @@
 """How long it takes until everything is over when the leader is gone: a real cluster, real signals.
 
-    python -m tests.bench.failover [--kills 50] [--large-kills 5] [--cuts 10] [--json FILE]
+    python -m tests.bench.failover [--kills 50] [--large-kills 5] [--cuts 10] [--nodes 3] [--json FILE]
 
 Two participants hold nothing and vote prepared on everything. Transactions are begun, one branch of each is prepared,
 the prepares of the other wait on their way. Then the leader is gone, and what waited is lost. The clock runs until a
@@ -154,7 +154,7 @@ async def measure(arguments: argparse.Namespace) -> list[dict[str, Any]]:
 
     with tempfile.TemporaryDirectory(prefix="outlast-failover-") as name:
         folder = Path(name)
-        async with Bench(LocalCluster(folder / "cluster", settings=SETTINGS)) as bench:
+        async with Bench(LocalCluster(folder / "cluster", nodes=arguments.nodes, settings=SETTINGS)) as bench:
             await bench.round(3, signal.SIGKILL)  # warms everything up
             plan = (
                 ("kill, 10 in flight", "median 120, p99 300", arguments.kills, 10, signal.SIGKILL),
@@ -192,6 +192,7 @@ def main() -> int:
     parser.add_argument("--silences", type=int, default=10)
     parser.add_argument("--cuts", type=int, default=10)
     parser.add_argument("--transfers", type=int, default=10)
+    parser.add_argument("--nodes", type=int, default=3, help="but for the cuts, which have three")
     parser.add_argument("--json", type=Path, help="write the figures here too")
     arguments = parser.parse_args()
     os.environ["PYTHONPATH"] = str(Path(__file__).parents[2])

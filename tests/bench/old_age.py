@@ -1,7 +1,7 @@
 """What becomes of a cluster that has lived for long: real nodes, and figures that must not grow.
 
     python -m tests.bench.old_age soak [--minutes 10]
-    python -m tests.bench.old_age start [--ended 1000000] [--tail-mb 32]
+    python -m tests.bench.old_age start [--ended 1000000] [--tail-mb 32] [--grow]
 
 *soak*: load without end. The nodes' calendars run a hundred times as fast as the machine's, so that the quarter of an
 hour for which an ended transaction is remembered passes in nine seconds. (The timeouts of transactions are dates, too,
@@ -12,6 +12,7 @@ as they do, and it must fail.
 
 *start*: the data of a node that remembers a million ended transactions, and as much log after its snapshot as there can
 be, is written; three real nodes are started on it, and timed until they take part, and until one leads.
+With `--grow` they are then asked for 100 transactions a second, before and while a fourth node catches up.
 """
 
 import argparse
@@ -22,14 +23,16 @@ import resource
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from outlast import Branch, Client
 from outlast.cluster.calls import Unreachable
 from outlast.cluster.lab.processes import Processes
 from outlast.cluster.local.cluster import LocalCluster
+from outlast.cluster.local.layout import add_rows
 from outlast.cluster.local.process import arguments
 from outlast.cluster.replication.raft_journal import file_journal
 from outlast.cluster.replication.snapshot import NOTHING_COMMAND, Snapshots
@@ -47,6 +50,8 @@ from outlast.coordinator.protocol.entries import (
     TookOver,
 )
 from outlast.coordinator.protocol.transaction import Decision, VoteKind
+from outlast.participants.null import NullManager
+from outlast.participants.server import start as serve
 from tests.bench.load import run
 
 NAMES = ("null-a", "null-b")
@@ -191,12 +196,12 @@ def history(first: int, count: int, at_ms: int) -> Iterator[bytes]:
 CLUSTER = "aged"
 
 
-def write_past(folder: Path, ended: int, tail_bytes: int) -> dict[str, Any]:
+def write_past(folder: Path, ended: int, tail_bytes: int, url: str) -> dict[str, Any]:
     """The log folder of a node that has seen all that; what is in it."""
     now_ms = time.time_ns() // 1_000_000
     ledger = Ledger(CLUSTER)
     index = 2
-    known = [Registered(name=name, url="http://127.0.0.1:1", batch=True) for name in NAMES]
+    known = [Registered(name=name, url=url, batch=True) for name in NAMES]
     ledger.apply(encode_command(Header(epoch=1, at=now_ms), [TookOver(node="n1"), *known]))
     for command in history(0, ended, now_ms):
         ledger.apply(command)
@@ -217,14 +222,58 @@ def write_past(folder: Path, ended: int, tail_bytes: int) -> dict[str, Any]:
     return {"ended": ended, "snapshot_mb": snapshot.size / 1e6, "tail_mb": tail / 1e6, "tail": number - ended}
 
 
+async def paced(client: Client, until: Awaitable[object]) -> str:
+    """How long transactions take, of which one is due every 10 ms until then, however late the others are."""
+    loop, done = asyncio.get_running_loop(), asyncio.ensure_future(until)
+
+    async def one(due_s: float) -> float:
+        txn = await client.submit([Branch(name) for name in NAMES])
+        assert txn.committed, txn.reason
+        return 1000 * (loop.time() - due_s)
+
+    began_s, asked = loop.time(), list[asyncio.Task[float]]()
+    while not done.done():
+        asked.append(asyncio.create_task(one(began_s + len(asked) / 100)))
+        await asyncio.sleep(began_s + len(asked) / 100 - loop.time())
+    await done
+    took = sorted(await asyncio.gather(*asked))
+    median, p99 = took[len(took) // 2], took[int(0.99 * len(took))]
+    return f"{len(took) / 100:.1f} s; median {median:.1f} ms, p99 {p99:.1f} ms, worst {took[-1]:.1f} ms"
+
+
+async def grow(cluster: LocalCluster, seconds: float) -> None:
+    """The three nodes list a fourth. It starts, and is added."""
+
+    async def add() -> None:
+        await cluster.start_node("n4", accepted=False)
+        async with cluster.caller() as caller:
+            while (await caller.anywhere("PUT", "/v1/members/n4", within_s=60)).status != 200:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+
+    add_rows(cluster.data, ["n4"])
+    cluster.read_nodes()
+    for node in cluster.nodes[:3]:
+        await cluster.stop_node(node)
+    for node in cluster.nodes[:3]:
+        await cluster.start_node(node)
+    async with Client(cluster.urls[:3], patience_s=120) as client:
+        await client.submit([Branch(name) for name in NAMES])
+        await paced(client, asyncio.sleep(seconds))
+        print("three nodes:", await paced(client, asyncio.sleep(seconds)))
+        print("while a fourth starts and catches up:", await paced(client, add()))
+
+
 async def start(options: argparse.Namespace) -> int:
-    with tempfile.TemporaryDirectory(prefix="outlast-start-") as name:
+    async with contextlib.AsyncExitStack() as stack:
+        name = stack.enter_context(tempfile.TemporaryDirectory(prefix="outlast-start-"))
+        null = await serve(NullManager())
+        stack.push_async_callback(null.stop)
         cluster = LocalCluster(Path(name) / "c", name=CLUSTER)
         cluster.lay_out()
         folders = [cluster.data / node / "data" / "log" for node in cluster.nodes]
         for folder in folders:
             folder.parent.mkdir(mode=0o700)
-        past = await asyncio.to_thread(write_past, folders[0], options.ended, int(options.tail_mb * 1e6))
+        past = await asyncio.to_thread(write_past, folders[0], options.ended, int(options.tail_mb * 1e6), null.url)
         for folder in folders[1:]:
             shutil.copytree(folders[0], folder)
         print(
@@ -262,6 +311,8 @@ async def start(options: argparse.Namespace) -> int:
                     gid = f"{CLUSTER}-1-{number}"
                     answer = await caller.once("GET", f"{cluster.urls[0]}/v1/outcomes/{gid}", within_s=5.0)
                     assert answer.body == {"outcome": "committed"}, (gid, answer)
+            if options.grow:
+                await grow(cluster, min(20.0, options.ended / 5000))
         finally:
             await cluster.stop()
     return 0
@@ -280,6 +331,7 @@ def main() -> int:
     one.add_argument("--ended", type=int, default=1_000_000)
     one.add_argument("--tail-mb", type=float, default=32.0)
     one.add_argument("--within-s", type=float, default=120.0)
+    one.add_argument("--grow", action="store_true")
     one.set_defaults(run=start)
     options = parser.parse_args()
     os.environ["PYTHONPATH"] = str(Path(__file__).parents[2])

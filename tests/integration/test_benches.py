@@ -15,7 +15,7 @@ BENCHES = {
     ),
     "tests.bench.databases": ("--clients=2", "--seconds=0.2", "--rounds=1", "--pairs=mixed"),
     "tests.bench.failover": ("--kills=1", "--large-kills=1", "--silences=1", "--cuts=1", "--transfers=1"),
-    "tests.bench.old_age start": ("--ended=1000", "--tail-mb=0.1"),
+    "tests.bench.old_age start": ("--ended=1000", "--tail-mb=0.1", "--grow"),
     "tests.bench.old_age soak": ("--minutes=0.1", "--clients=2"),
     # It installs each peer that is named.
     "tests.bench.peers": ("--clients=2", "--seconds=0.2", "--rounds=1", "--peers"),

@@ -1,14 +1,14 @@
-"""Whoever types what the manual says gets three machines, and keeps them running, while an application works on."""
+"""Whoever types what the manual says gets three machines, then five, then three, while an application works on."""
 
 import json
 import re
 import shutil
-import signal
 import sqlite3
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 
@@ -21,7 +21,9 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 
 PAGE = (ROOT / "docs" / "DEPLOY.md").read_text()
-NODES = {"n1": "host1", "n2": "host2", "n3": "host3"}
+OPERATIONS = (ROOT / "docs" / "OPERATIONS.md").read_text()
+NODES = {f"n{number}": f"host{number}" for number in range(1, 6)}
+FIRST = ("n1", "n2", "n3")
 SHOP = """
 from pathlib import Path
 from outlast import Branch, SyncClient
@@ -35,11 +37,11 @@ with SyncClient(urls, token=Path("tls/token").read_text().strip(), ca="tls/ca.pe
 """
 
 
-def blocks(heading: str, node: str = "n1") -> list[str]:
+def blocks(heading: str, node: str = "n1", page: str = PAGE) -> list[str]:
     """What to type below a heading; for the machine of this node."""
-    (section,) = re.findall(rf"^## {heading}\n(.*?)(?=^## |\Z)", PAGE, re.MULTILINE | re.DOTALL)
+    (section,) = re.findall(rf"^## {heading}\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL)
     section = section.replace("n1", node).replace("host1", NODES[node]) if node != "n1" else section
-    return re.findall(r"^```\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
+    return [dedent(block) for block in re.findall(r"^ *```\n(.*?)^ *```$", section, re.MULTILINE | re.DOTALL)]
 
 
 def on_image(text: str, node: str) -> str:
@@ -75,7 +77,7 @@ def networked(stack: ExitStack, *hosts: str) -> Network:
 
 
 class Deployment:
-    """Three machines for nodes, one for a participant, and the desk at which somebody types."""
+    """Machines for nodes, one for a participant, and the desk at which somebody types."""
 
     def __init__(self, folder: Path, network: Network, stack: ExitStack) -> None:
         self.folder, self.network, self.stack = folder, network, stack
@@ -103,6 +105,11 @@ class Deployment:
         machine.type(files)
         machine.type(on_image(start, node))
 
+    def copy(self, node: str, *names: str) -> None:
+        """Copy further files to a node's machine."""
+        copy(self.desk, self.nodes[node], "/etc/outlast", *names)
+        self.nodes[node].type(blocks("Start the nodes")[0].splitlines()[-1])
+
     def goes_on(self) -> None:
         """Return once the application has bought more."""
         before = len(self.lines())
@@ -116,7 +123,7 @@ def test_the_page_leads_to_a_cluster_and_through_its_life(tmp_path: Path, stack:
     deployment = Deployment(tmp_path, networked(stack, *NODES, "stock"), stack)
     desk, stock, nodes = deployment.desk, deployment.stock, deployment.nodes
     desk.type(*blocks("Make the files"))
-    for node in NODES:
+    for node in FIRST:
         deployment.install(node)
     *_, look = blocks("Start the nodes")
     assert re.search(r"n\d leads", desk.type(look.replace("outlast status", "outlast status --wait 60")))
@@ -146,31 +153,43 @@ def test_the_page_leads_to_a_cluster_and_through_its_life(tmp_path: Path, stack:
     desk.type(*blocks("Back up"))
     desk.type("outlast backup --verify monday.outlast")
 
-    lost = nodes["n1"]
+    lost = nodes["n2"]
     lost.lose_disk()
     deployment.goes_on()
-    stop, rejoin = blocks("Replace a lost disk")[0].splitlines()
     lost.type("sudo systemctl start outlast")
-    wait_until(lambda: "--rejoin" in lost.log.read_text(), "it says what to do")
-    lost.type(stop)
-    by_hand = lost.folder / "by_hand.txt"
-    with by_hand.open("wb") as log:
-        process = lost.begin("exec " + rejoin, log=log)
-    wait_until(lambda: "listens on" in by_hand.read_text(), "it runs")
-    process.send_signal(signal.SIGINT)
-    assert process.wait(30) == 0
-    lost.type("sudo systemctl start outlast")
-    assert "joining" not in desk.type(blocks("Upgrade")[1])
+    (rejoin,) = blocks("Replace a lost disk", page=OPERATIONS)
+    wait_until(lambda: rejoin.strip() in lost.log.read_text(), "it says what to do")
+    assert rejoin.strip() in desk.type("outlast status")
+    assert "n2 has its log, and counts" in desk.type(rejoin)
     deployment.goes_on()
 
     shown = "openssl s_client -connect host1:7001 </dev/null 2>/dev/null | openssl x509 -noout -serial"
     before = desk.type(shown)
     desk.type(*blocks("Renew certificates"))
-    copy(desk, lost, "/etc/outlast", "n1.pem", "n1.key")
-    lost.type(blocks("Start the nodes")[0].splitlines()[-1])
-    lost.type("sudo systemctl reload outlast")
+    deployment.copy("n1", "n1.pem", "n1.key")
+    nodes["n1"].type("sudo systemctl reload outlast")
     wait_until(lambda: desk.type(shown) != before, "the new certificate is shown")
     deployment.goes_on()
+
+    certify, _, add = blocks("Add nodes", page=OPERATIONS)
+    desk.type(certify)
+    for node in FIRST:
+        deployment.copy(node, "node.toml")
+        restart, look = blocks("Add nodes", node, OPERATIONS)[1].splitlines()
+        nodes[node].type(restart)
+        desk.type(look)
+    for node in ("n4", "n5"):
+        deployment.install(node)
+    assert "all 5 nodes count; 2 may fail" in desk.type(add)
+    deployment.goes_on()
+    assert "3 of 5 nodes count" in desk.type(*blocks("Remove nodes", page=OPERATIONS))
+    deployment.goes_on()
+
+    # The application goes on without any node that it was started with.
+    desk.type(add + "outlast members remove n1 n2")
+    for node in FIRST:
+        nodes[node].type("sudo systemctl stop outlast")
+        deployment.goes_on()
 
     (desk.home / "closed").touch()
     assert shop.wait(60) == 0, deployment.lines()[-5:]

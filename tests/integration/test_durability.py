@@ -217,7 +217,7 @@ async def test_a_damaged_log_is_refused_in_one_clear_line(tmp_path: Path) -> Non
         await process.gone(within_s=PATIENCE_S)
         last = process.program.log.read_text().splitlines()[-1]
         assert re.search(
-            rf"CRITICAL outlast.coordinator: node {node} cannot start: .*\.segment is damaged .* --rejoin", last
+            rf"CRITICAL outlast.coordinator: node {node} cannot start: .*\.segment is damaged .* members rejoin", last
         )
         await world.cluster.kill(node)
         await world.verify(nodes=world.cluster.running)

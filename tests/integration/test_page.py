@@ -65,6 +65,21 @@ async def search(tab: Tab, text: str) -> None:
     await tab.press("Enter")
 
 
+async def test_it_shows_who_counts_and_how_far_behind_the_others_are(tab: Tab, tmp_path: Path) -> None:
+    async with LocalCluster(tmp_path / "c", nodes=4) as cluster, cluster.caller() as caller:
+        leader = await cluster.wait_for_leader()
+        reader = next(node for node in cluster.nodes if node != leader.node)
+
+        async def is_removed() -> bool:
+            return (await caller.anywhere("DELETE", f"/v1/members/{reader}", within_s=10)).status == 200
+
+        await eventually(is_removed, "it only reads", within_s=30, pause_s=0.1)
+        await tab.go(f"{cluster.url(reader)}/")
+        await tab.sees("all 4 nodes run, 3 count")
+        await tab.sees("does not count, 0 entries behind")
+        assert await tab.run("document.querySelector('.node.reader strong').textContent") == reader
+
+
 async def test_the_leader_is_killed_on_the_page_and_the_rest_goes_on(tab: Tab, tmp_path: Path) -> None:
     null = await start(NullManager())
     async with LocalCluster(tmp_path / "c") as cluster, cluster.caller() as caller:

@@ -24,7 +24,7 @@ async def outlast(*words: object) -> subprocess.CompletedProcess[str]:
 
 async def test_a_node_whose_disk_is_lost_is_replaced_under_load(tmp_path: Path) -> None:
     async with CompactingWorld(tmp_path, seed=41) as world:
-        world.expected_lines += ["was a member of this cluster", "n[123]: this node must stop", "is not empty"]
+        world.expected_lines += ["was a member of this cluster", "is not empty"]
         cluster = world.cluster
         async with world.load():
             leader = await cluster.wait_for_leader()
@@ -39,11 +39,12 @@ async def test_a_node_whose_disk_is_lost_is_replaced_under_load(tmp_path: Path) 
 
             for _ in range(2):
                 # Trying once more makes no member of it.
+                await cluster.kill(lost)
                 refused = await outlast("start", lost, "--data", cluster.data)
                 assert refused.returncode == 1, refused
             assert f"{lost} was a member of this cluster" in refused.stderr
             assert f"its log is not in {folder / 'log'}" in refused.stderr
-            assert f"outlast start {lost} --rejoin" in refused.stderr
+            assert f"outlast members rejoin {lost}" in refused.stderr
             assert "Traceback" not in refused.stderr
             await world.told(20)
 

@@ -16,6 +16,7 @@ from outlast.cluster.local.cluster import LocalCluster
 from outlast.coordinator.levels import NEWEST
 from outlast.participants.shop.checkout import checkout
 from tests.integration.shop_world import APART, ShopWorld
+from tests.integration.test_members import until_done
 from tests.integration.world import PATIENCE_S, Told, eventually
 from tests.support.older import software
 
@@ -122,6 +123,8 @@ async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> 
         async with world.load(sdk=True):
             await world.told(30)
             assert await world.new() == NOT_YET
+            early = await world.caller.once("PUT", f"{world.cluster.urls[0]}/v1/members/n1", within_s=PATIENCE_S)
+            assert (early.status, early.body["code"]) == NOT_YET
             for upgraded in ([first], [first, second]):
                 await world.let_go(upgraded[-1])
                 await world.at_level(1, {node: NEWEST if node in upgraded else 1 for node in world.cluster.nodes})
@@ -224,5 +227,11 @@ async def test_a_cluster_of_older_software_is_upgraded(tmp_path: Path, monkeypat
                 await service.stop()
                 await service.start()
             assert await sagas() == [(200, "")] * 3
+            await world.told(100)
+            for words in (("add", "n4", "n5"), ("remove", first, second)):
+                await until_done(world.cluster, *words)
+                await world.told(100)
+            for node in (first, second, last):
+                await world.cluster.kill(node)
             await world.told(100)
         await world.verify()

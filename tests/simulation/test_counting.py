@@ -397,6 +397,24 @@ def test_what_would_stop_the_cluster_is_refused() -> None:
     cluster.perform(main())
 
 
+def test_a_machine_that_comes_back_with_an_old_file_is_told() -> None:
+    cluster = Cluster(5, nodes=FIVE)
+
+    async def main() -> None:
+        await grown(cluster, "n4", "n5")
+        leader = await leader_of(cluster)
+        lost = next(node for node in NODES if node != leader)
+        assert leader in NODES
+        cluster.lose_disk(lost)
+        cluster.rows[lost] = NODES
+        await cluster.start(lost, rejoin=True)
+        await cluster.until(lambda: cluster.fatal)
+        assert f"members are n1, n2, n3, n4, n5, and {lost}'s configuration lists n1, n2, n3." in cluster.fatal.pop()
+        assert not await verdict(cluster)
+
+    cluster.perform(main())
+
+
 def test_a_reader_that_has_seen_a_later_term_is_not_left_out() -> None:
     cluster = Cluster(3, nodes=FIVE)
 

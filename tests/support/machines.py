@@ -109,12 +109,12 @@ class Machine:
             assert self._service is not None
             self.type(service["ExecReload"].replace("$MAINPID", str(self._service.pid)))
             return
-        if verb == "stop":
+        if verb in ("stop", "restart"):
             assert self._service is not None
             self._service.terminate()
             self._service.wait(_STOPS_WITHIN_S)
-        else:
-            assert verb in ("enable", "start"), verb
+        if verb != "stop":
+            assert verb in ("enable", "start", "restart"), verb
             user, state = service["User"], f"/var/lib/{service['StateDirectory']}"
             with self.log.open("ab") as log:
                 self._service = self.begin(

@@ -195,6 +195,25 @@ def test_a_majority_is_one_of_the_nodes_that_the_folders_know(
     assert ("whatever its configuration lists" in found[0].describe()) == (len(members[0]) not in (0, nodes))
 
 
+@pytest.mark.parametrize(("left", "is_lost"), [(("n3", "n4", "n5"), True), (("n2", "n3", "n5"), False)])
+def test_removed_nodes_make_no_majority_and_hide_none(tmp_path: Path, left: tuple[str, ...], is_lost: bool) -> None:
+    """n5 was stopped before it had heard of the last change."""
+    logs = dict.fromkeys(
+        FIVE, Offline(committed=9, last=9, term=1, voter=True, members=frozenset(FIVE[:3]), named=True)
+    )
+    logs["n5"] = replace(logs["n5"], committed=5, members=frozenset(FIVE[:4]))
+    found = [
+        Remains(config=replace(config, data=tmp_path), ledger=Ledger("test"), log=logs[config.node])
+        for config in configs(FIVE)
+        if config.node in left
+    ]
+    if is_lost:
+        assert choose(found, 5) is found[0]
+    else:
+        with pytest.raises(ProcessTrouble, match="2 of 3 nodes have their logs"):
+            choose(found, 5)
+
+
 # ------------------------------------------------------------------------------------------------ generations
 
 
