@@ -230,6 +230,7 @@ async def test_a_cluster_of_older_software_is_upgraded(tmp_path: Path, monkeypat
             await world.told(100)
             for words in (("add", "n4", "n5"), ("remove", first, second)):
                 await until_done(world.cluster, *words)
+                world.cluster.refresh()
                 await world.told(100)
             for node in (first, second, last):
                 await world.cluster.kill(node)
