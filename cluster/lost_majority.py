@@ -96,6 +96,8 @@ def examine(config: NodeConfig) -> Remains:
             return Remains(config=config, trouble=f"there is no log in {folder}")
         generation = of_folder(config.data)
         log = read_committed(folder, _Wary(ledger))
+        if not log.voter and log.committed <= 1:
+            return Remains(config=config, trouble="it has come back empty, and has got nothing from the others")
         if generation > 1 and not ledger.epoch_base:
             # Taken for a whole history, it would make everything aborted that the copy says is committed.
             return Remains(config=config, trouble="it was waiting for its copy, and holds no transactions")

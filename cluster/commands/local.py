@@ -214,10 +214,9 @@ async def _keep(cluster: LocalCluster, data: Path) -> None:
     """Return when the cluster in `data` was ended by `outlast down`; say so when a process ends by itself."""
     # All were started: one that has ended since then is news too.
     alive = {*cluster.nodes, *cluster.services}
-    mine = Identity.mine()
+    known, mine = set(alive), Identity.mine()
     while True:
         await asyncio.sleep(_LOOK_S)
-        known = {*cluster.nodes, *cluster.services}
         running = await cluster.note_deaths()
         if running is None or running.down or running.owner != mine:
             say("stopped by `outlast down`", on_stderr=True)
@@ -227,7 +226,7 @@ async def _keep(cluster: LocalCluster, data: Path) -> None:
             say(f"{name} has ended; start it again with `outlast start {name}{_where(data)}`", on_stderr=True)
         for name in sorted(now - alive):
             say(f"{name} runs again" if name in known else f"{name} runs", on_stderr=True)
-        alive = now
+        alive, known = now, known | now
 
 
 def _alive(cluster: LocalCluster) -> set[str]:
@@ -350,7 +349,8 @@ async def _status(arguments: argparse.Namespace) -> int:
             print(f"  {row['id']:<12}{row['url']:<24}{_state(row):<22} {role:<10}{detail}".rstrip())
         for row in services:
             print(f"  {row['id']:<12}{row['url']:<24}{_state(row)}")
-        _show_summary(view)
+        if views:
+            _show_summary(view)
         said = {row["id"]: row["understands"] for row in rows if row["understands"] is not None}
         if len({level, *said.values()}) > 1:
             each = ", ".join(f"{node} understands {understood}" for node, understood in said.items())

@@ -23,6 +23,9 @@ _PATIENCE_S: Final = 10.0
 
 _LOOK_S: Final = 0.1
 
+_TELL_S: Final = 1.0
+"""After so long a message says what the command waits for."""
+
 _Cluster = Mapping[str, Any]
 """What a node says of the cluster."""
 
@@ -70,11 +73,16 @@ async def _change(
 ) -> int:
     # A wrong name is sent first: its refusal must come before anything has changed.
     known = {row["id"] for row in cluster["nodes"]}
+    before = counting(cluster)
     for node in sorted(nodes, key=known.__contains__):
         answer = await _repeat(arguments, caller, method, _path(node), lambda _: None)
         if _code(answer) == "not_before_upgrade":
             return complain(answer.trouble, FAILED)
-        cluster = checked(answer, NODE, "the description of a cluster")
+        if answer.status != 200 and counting(cluster) != before:
+            raise Refusal(
+                answer, f"; {', '.join(counting(cluster))} count now, and the same command goes on from there"
+            )
+        cluster = _checked(answer)
         _say(arguments, f"{node} {done}")
     _say(arguments, summary(cluster))
     if arguments.json:
@@ -86,13 +94,15 @@ async def _rejoin(arguments: argparse.Namespace, caller: Caller) -> int:
     def joining(says: _Cluster) -> str | None:
         if says["role"] != "joining":
             return None
-        if says["leader"] or says.get("trouble"):
-            return f"{says['node']} is catching up"
+        if says.get("trouble") or says["leader"]:
+            return says.get("trouble") or f"{says['node']} is catching up"
         return f"{says['node']} needs a leader: most members must run, and its file must list them all"
 
     for node in _named(arguments):
         answer = await _repeat(arguments, caller, "POST", f"{_path(node)}/rejoin", joining)
-        says = checked(answer, NODE, "the description of a cluster")
+        says = _checked(answer, ", or start the node once with --rejoin")
+        if says["role"] == "joining" and says.get("trouble"):
+            return complain(says["trouble"], FAILED)
         if joining(says):
             return complain(f"{joining(says)}; it goes on by itself, see `outlast status`", UNKNOWN)
         _say(arguments, f"{node} has its log, and {'counts' if node in counting(says) else 'only reads'}")
@@ -108,20 +118,20 @@ async def _repeat(
 
     pending: what is still to be waited for after a success, if anything.
     """
-    until_s = time.monotonic() + arguments.wait
-    connected_s, said = time.monotonic(), set[str]()
+    began_s = fine_s = time.monotonic()
+    said = set[str]()
     while True:
         answer = await caller.anywhere(method, path, within_s=_PATIENCE_S)
         now_s, code = time.monotonic(), _code(answer)
-        if code != "not_connected":
-            connected_s = now_s
-        if code in ("not_connected", "not_caught_up"):
-            why: str | None = answer.trouble.removesuffix(". Nothing was changed")
+        if answer.status == 200:
+            why, needs_a_person = pending(_checked(answer)), bool(answer.body.get("trouble"))
         else:
-            why = pending(checked(answer, NODE, "the description of a cluster")) if answer.status == 200 else None
-        if why is None or now_s > min(until_s, connected_s + _PATIENCE_S):
+            needs_a_person = code == "not_connected"
+            why = answer.trouble.rpartition(". ")[0] if needs_a_person or code == "not_caught_up" else None
+        fine_s = fine_s if needs_a_person else now_s
+        if why is None or now_s > min(began_s + arguments.wait, fine_s + _PATIENCE_S):
             return answer
-        if why not in said:
+        if why not in said and now_s > began_s + _TELL_S:
             said.add(why)
             _say(arguments, f"waiting: {why}")
         await asyncio.sleep(_LOOK_S)
@@ -129,9 +139,13 @@ async def _repeat(
 
 async def _of_leader(caller: Caller) -> _Cluster:
     """The cluster as its leader knows it. Raises `Refusal`, `Unreachable`."""
-    answer = await caller.anywhere("GET", "/v1/members", within_s=_PATIENCE_S)
-    if answer.status == 404:
-        raise Refusal(answer, "; a node runs older software: upgrade all nodes first (`outlast help OPERATIONS`)")
+    return _checked(await caller.anywhere("GET", "/v1/members", within_s=_PATIENCE_S))
+
+
+def _checked(answer: Answer, otherwise: str = "") -> _Cluster:
+    """Raises `Refusal`, and `NotANode`. otherwise: what else can be done about older software."""
+    if answer.status == 404 and "/v1/members" in answer.trouble:
+        raise Refusal(answer, f": a node runs older software. Upgrade all (`outlast help OPERATIONS`){otherwise}")
     return checked(answer, NODE, "the description of a cluster")
 
 
@@ -144,18 +158,22 @@ def summary(cluster: _Cluster) -> str:
     """How many nodes count, and what follows from that."""
     count, listed = len(counting(cluster)), len(cluster["nodes"])
     who = f"{count} of {listed} nodes count" if count < listed else f"all {count} nodes count"
+    members = [row for row in cluster["nodes"] if row.get("counts", True)]
+    if away := [row["id"] for row in members if not row.get("reachable", True) or row.get("role") == "joining"]:
+        return f"{who}; without {', '.join(away)}, {max(0, (count - 1) // 2 - len(away))} more may fail"
     even = "" if count % 2 else f", as with {count - 1}: add or remove one more"
-    return f"{who}; {(count - 1) // 2} may fail{even}"
+    return f"{who}; {(count - 1) // 2} may fail{even}" if count > 1 else "the only node counts"
 
 
 def remarks(row: Mapping[str, Any], cluster: _Cluster) -> list[str]:
     """What there is to say about a node's row, apart from its role and its trouble."""
     behind = row.get("behind")
+    unit = "entry" if behind == 1 else "entries"
     there = {each["id"] for each in cluster["nodes"] if each.get("reachable")}
     unreached = [node for node in row.get("unreached", ()) if node in there]
     return [
         *([] if row.get("counts", True) else [f"does not count until `outlast members add {row['id']}`"]),
-        *([] if behind is None or (not behind and row.get("counts")) else [f"{behind} entries behind"]),
+        *([] if behind is None or (not behind and row.get("counts")) else [f"{behind} {unit} behind"]),
         *([f"has no connection to {', '.join(unreached)}"] if unreached else []),
     ]
 

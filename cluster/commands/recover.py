@@ -171,6 +171,7 @@ def _recover_one(arguments: argparse.Namespace) -> int:
     nodes = ", ".join(peer.id for peer in config.nodes)
     steps = [
         f"In the TOML files of all nodes ({nodes}) say: generation = {generation}",
+        "Take out the rows of nodes that are gone for good: all that are listed begin the new cluster, and count",
         "On every other machine: stop the node, and rename its data folder, if there still is one; delete nothing",
         "Start every node, with an empty data folder; a new cluster begins when all are there",
         f"outlast restore {file} --url {config.me.url}",

@@ -232,16 +232,20 @@ def judge(facts: ClusterFacts, report: Report, *, limit_s: float) -> None:
 
 def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
     said = [node.says for node in facts.nodes if node.says is not None]
-    size = max((sum(row.get("counts", True) for row in says["nodes"]) for says in said), default=len(facts.nodes))
+    # The leader knows best who counts; an empty node has only its file.
+    best = max(said, key=lambda says: (says["node"] == facts.leader, says["role"] != "joining"), default={"nodes": []})
+    readers = {row["url"] for row in best["nodes"] if not row.get("counts", True)}
+    size = len(best["nodes"] or facts.nodes) - len(readers)
     majority = size // 2 + 1
     if facts.leader is None:
+        answering = sum(node.says is not None and node.url not in readers for node in facts.nodes)
         is_new = {says["role"] for says in said} == {"joining"}
         needed = "a new cluster begins when all are there" if is_new else f"{majority} are needed"
         yield finding(
             "cluster",
             Severity.CRITICAL,
             "no_leader",
-            f"there is no leader, so nothing is decided: {len(said)} of {size} nodes answer, and {needed}",
+            f"there is no leader, so nothing is decided: {answering} of {size} nodes answer, and {needed}",
             "start the nodes that are down (outlast start, or your supervisor), or repair their network",
         )
     led = (row for says in said if says["node"] == facts.leader for row in says["nodes"])
@@ -263,7 +267,9 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
             Severity.WARNING,
             "node_down",
             f"it does not answer: {node.trouble}; the cluster works as long as {majority} of {size} nodes do",
-            "start it again on its data; if its disk is lost, start it empty, and type `outlast members rejoin`",
+            "it does not count: if it is gone for good, take its row out of the files"
+            if node.url in readers
+            else "start it again on its data; if its disk is lost, start it empty, and type `outlast members rejoin`",
         )
     yield from _clocks(said)
     yield from _levels(said)
@@ -286,7 +292,8 @@ def _node(says: Mapping[str, Any]) -> Iterable[Finding]:
             Severity.CRITICAL,
             "node_trouble",
             f"it takes no part: {says['trouble']}",
-            "see `outlast help OPERATIONS`; after a full disk, it goes on by itself once there is room",
+            "see `outlast help OPERATIONS`"
+            + ("" if says["role"] == "joining" else "; once there is room on its disk, it goes on by itself"),
         )
     elif says["role"] == "joining":
         yield finding(

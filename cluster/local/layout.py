@@ -281,7 +281,7 @@ def require_room(configs: Sequence[NodeConfig], nodes: Sequence[str]) -> None:
     for node in set(nodes) - known:
         # Other names might be those of services, whose folders lie beside those of the nodes.
         if not (valid_name(node) and node[0] == "n" and node[1:].isdigit()):
-            raise ProcessTrouble(f"{node!r} is no name for a local node: the next is n{len(known) + 1}")
+            raise ProcessTrouble(f"{node!r} is no name for a local node: take n and a number, such as n9")
 
 
 def add_rows(data: Path, nodes: Sequence[str]) -> None:

@@ -135,6 +135,7 @@ class Followers:
     def progressed(self, peer: Any, message: Message) -> None:
         """A node whose acknowledgements do not count has received what it was sent."""
         self._progress[peer.id] = message["next_node_idx"] - 1
+        self._standing.takes_log(peer.id)
         outstanding = self._outstanding.get(peer.id)
         if outstanding is not None and message["next_node_idx"] > outstanding.last:
             del self._outstanding[peer.id]

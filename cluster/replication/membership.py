@@ -195,10 +195,17 @@ class Membership:
     @property
     def trouble(self) -> str | None:
         """Why this node waits, for people; None: it does not."""
-        if not self._standing.waits:
-            return None
-        lost = f"{self._node} was a member of this cluster, and its log is not in {self._journal.disk.where()}"
-        return f"{lost}. {how_to_rejoin(self._node)}"
+        standing = self._standing
+        if standing.waits and not self._rejoins:
+            lost = f"{self._node} was a member of this cluster, and its log is not in {self._journal.disk.where()}"
+            return f"{lost}. {how_to_rejoin(self._node)}"
+        for peer in () if standing.is_voter else sorted(self._owner.reachable()):
+            if (theirs := standing.others_listed(peer)) and not standing.is_joining(peer):
+                return (
+                    f"{self._node} cannot join, because its file lists more nodes than {listed(theirs)}. Take the "
+                    "other rows out, or let the cluster's level rise (`outlast help OPERATIONS`)"
+                )
+        return None
 
     def _say_to_all(self) -> None:
         for peer in sorted(self._owner.reachable()):

@@ -66,8 +66,8 @@ votes. So all of this holds once the nodes that are left run this software, and 
 when they are started with it.
 
 **Known nodes.** Each node remembers, beside its standing, which nodes it has met as voters, and reports that to a node
-that counts and comes back empty. That node then *waits*, and takes nothing of the log, until it is told to rejoin:
-perhaps a disk is not mounted. That helps operators, and nothing relies on it: joining is safe with it and without.
+that comes back empty. That node then *waits*, and takes nothing of the log, until it is told to rejoin: perhaps a disk
+is not mounted. That helps operators, and nothing relies on it: joining is safe with it and without.
 
 **The founders.** All of the above speaks of *the* majority. If some nodes counted three and others five, two majorities
 without a node in common could decide at once. So a voter's folder remembers the founders, and they count until its log
@@ -311,12 +311,8 @@ class Standing:
             "nonce": b"" if self.is_voter else self.marker.nonce,
             "history": (history and not self.waits) or self.marker.rejoin,
             "echo": echo,
-            "knows": self._knows(peer),
+            "knows": peer in self.known,
         }
-
-    def _knows(self, peer: str) -> bool:
-        """Whether the cluster relies on what this peer has promised. A reader may come back empty as it likes."""
-        return peer in self.known and peer in self._counting.nodes
 
     def hear(self, peer: str, message: Message) -> bool:
         """A peer's standing. Returns whether it waits for an answer."""
@@ -327,6 +323,11 @@ class Standing:
         if heard.voter:
             self.known.add(peer)
         return bool(heard.nonce) and self._echoed.get(peer) != heard.nonce
+
+    def takes_log(self, peer: str) -> None:
+        """This empty peer has taken something of the log, and so it does not wait."""
+        if (heard := self._heard.get(peer)) is not None:
+            self._heard[peer] = replace(heard, history=True)
 
     def hear_introduction(self, peer: str, message: Message) -> Incarnation:
         """Who the nodes are and since when, as this peer has it. Returns when this node has joined last."""
@@ -381,7 +382,7 @@ class Standing:
         heard = self._heard.get(node)
         if heard is None:
             return node == self._node and self.waits
-        return not heard.voter and not heard.history and self._knows(node)
+        return not heard.voter and not heard.history and node in self.known
 
     def may_found(self, connected: AbstractSet[str], *, history: bool) -> bool:
         """Whether this node may found a cluster: no node has promised anything that could be forgotten."""
@@ -393,8 +394,13 @@ class Standing:
         return all(one is not None and not one.history and one.echo == self.marker.nonce for one in heard)
 
     def admits(self, node: str, nonce: bytes) -> bool:
-        """Whether an applied `Joined(node, nonce)` makes this node a voter."""
-        return not self.is_voter and node == self._node and nonce == self.marker.nonce
+        """Whether an applied `Joined(node, nonce)` makes this node a voter.
+
+        Not if it would count other nodes than the voters do. Its leader checks that, too: a mistake could
+        make a second majority.
+        """
+        differs = any(heard.voter and self.others_listed(peer) for peer, heard in self._heard.items())
+        return not self.is_voter and node == self._node and nonce == self.marker.nonce and not differs
 
     def is_joining(self, peer: str) -> bool:
         """Whether this peer's votes and acknowledgements do not count."""
@@ -417,5 +423,6 @@ class Standing:
         return [
             (peer, nonce)
             for peer, nonce in self.joiners()
-            if not self.others_listed(peer) and not self.is_waiting(peer)
+            if self._heard[peer].history
+            and (self._counting.since or (peer in self.members and not self.others_listed(peer)))
         ]

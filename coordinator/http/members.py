@@ -42,12 +42,14 @@ class Members(RouteGroup):
         async def here() -> Answer:
             self._driver.leadership.require()
             self._driver.level.require(MEMBERS, "changes of members")
+            node = self._node(request)
             try:
-                await self._log.let_count(self._node(request), counts=counts)
+                await self._log.let_count(node, counts=counts)
             except NotProposed as error:
                 raise NotLeader(str(error)) from error
             except ChangeRefused as error:
-                raise Conflict(f"{error}. Nothing was changed", code=error.code) from error
+                kept = f"{node} was not {'added' if counts else 'removed'}"
+                raise Conflict(f"{error}. {kept}", code=error.code) from error
             try:
                 # Also where nothing was to be done: the same change, asked for by somebody else, may not be committed.
                 await self._driver.leadership.barrier()
@@ -65,8 +67,8 @@ class Members(RouteGroup):
         told = await self._relay.ask(request, node) if node in self._log.reachable() else None
         if told is None:
             raise Conflict(
-                f"{self._config.node} has no connection to {node}: start {node} with an empty folder, at the address "
-                "that the other nodes' files have for it; if it has ended, its log says why. Nothing was changed",
+                f"{self._config.node} has no connection to {node}: if {node} has ended, its log says why; else start "
+                "it with an empty folder, at the address that the other nodes have for it. It was told nothing",
                 code="not_connected",
             )
         return told
@@ -76,7 +78,7 @@ class Members(RouteGroup):
         node, known = request.parts["node"], self._log.members()
         if node not in known:
             raise NotFound(
-                f"{self._config.node} knows no node {node[:100]!r}, only {', '.join(known)}. A new node first needs a "
+                f"{self._config.node} knows no node {node[:100]!r}, only {', '.join(known)}. If it is new, it needs a "
                 "row in every node's file, and each node a restart (`outlast help OPERATIONS`)"
             )
         return node

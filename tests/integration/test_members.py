@@ -118,7 +118,7 @@ async def test_what_is_typed_wrongly_changes_nothing(tmp_path: Path) -> None:
         await asyncio.gather(
             refused("at least 3 nodes must count: add others first", "remove", "n3", *here),
             refused("knows no node 'n4'.* needs a row in every node's file", "add", "n4", *afar),
-            refused("'N4' is no name for a local node: the next is n4", "add", "N4", *here),
+            refused("'N4' is no name for a local node: take n and a number", "add", "N4", *here),
         )
         # Rows make no members. One node has not read them yet, and so the new one must not count.
         add_rows(cluster.data, ["n4"])
@@ -150,12 +150,14 @@ async def test_what_is_typed_wrongly_changes_nothing(tmp_path: Path) -> None:
         for node in (leader.node, lost):
             await cluster.kill(node)
             shutil.rmtree(cluster.data / node / "data")
-        await refused(f"no connection to {lost}: start {lost} with an empty folder", "rejoin", lost, *here)
+        await refused(f"no connection to {lost}: .* start it with an empty folder", "rejoin", lost, *here)
         with pytest.raises(ProcessTrouble, match=f"outlast members rejoin {lost}"):
             await cluster.start_node(lost)
-        await refused(f"{lost} has come back empty|{lost} is not ready.* members rejoin", "add", leader.node, *here)
+        assert f"3 of 4 nodes count; without {lost}, 0 more may fail" in (await outlast("status", *here)).stdout
         for _ in range(2):
             await until_done(cluster, "rejoin", lost)
+        await refused(f"{leader.node} has come back empty.* members rejoin {leader.node}", "add", leader.node, *here)
+        await until_done(cluster, "rejoin", leader.node)
         await until_done(cluster, "add", leader.node)
         assert await members(cluster) == set(cluster.nodes)
 

@@ -415,6 +415,51 @@ def test_a_machine_that_comes_back_with_an_old_file_is_told() -> None:
     cluster.perform(main())
 
 
+def test_the_log_never_says_that_a_node_has_joined_which_waits() -> None:
+    """It is removed meanwhile, and the leader has never met it. Its disk must still be good when it is mounted."""
+    cluster = Cluster(6, nodes=FIVE)
+
+    async def main() -> list[str]:
+        await grown(cluster, "n4")
+        cluster.kill("n4", power=False)
+        mounted, cluster.disks["n4"] = cluster.disks["n4"], cluster.new_disk("n4")
+        await cluster.start("n4")
+        await cluster.until(lambda: cluster.logs["n4"].trouble)
+        await change(cluster, "n4", counts=False)
+        leader = await leader_of(cluster)
+        assert "outlast members rejoin n4" in await ask(cluster, leader, "n4", counts=True)
+        cluster.logs[leader]._standing.known.discard("n4")
+        await work_everywhere(cluster, 3.0)
+        cluster.kill("n4")
+        cluster.disks["n4"] = mounted
+        return await verdict(cluster)
+
+    assert not cluster.perform(main())
+
+
+def test_further_rows_keep_an_empty_node_out_until_the_log_says_who_counts() -> None:
+    cluster = Cluster(7, nodes=FIVE)
+
+    async def main() -> None:
+        cluster.rows = dict.fromkeys(NODES, NODES)
+        for node in NODES:
+            await cluster.start(node)
+        await cluster.until(lambda: cluster.leader() and have_joined(cluster))
+        await list_five(cluster, ["n1", "n2"])
+        del cluster.rows["n3"]
+        cluster.lose_disk("n3")
+        await cluster.start("n3", rejoin=True)
+        await work_everywhere(cluster, 3.0)
+        for node in ("n3", "n4", "n5"):
+            assert "its file lists more nodes than n1, n2, n3" in cluster.logs[node].trouble
+        await change(cluster, "n1", counts=True)
+        await cluster.until(lambda: have_joined(cluster))
+        assert counting(cluster, "n5") == set(NODES)
+        assert not await verdict(cluster)
+
+    cluster.perform(main())
+
+
 def test_a_reader_that_has_seen_a_later_term_is_not_left_out() -> None:
     cluster = Cluster(3, nodes=FIVE)
 

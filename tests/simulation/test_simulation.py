@@ -128,7 +128,8 @@ def test_the_disasters_happen(seeds: dict[str, Any]) -> None:
 
 @pytest.mark.timeout(LASTS_AT_MOST_S)
 def test_nor_while_the_members_change() -> None:
-    with begun("--seeds", str(SEEDS // 15), "--members", "--json") as process:
+    """In seed 121 a leader once let a new node join before the log said who counts."""
+    with begun("--start", "121", "--seeds", str(SEEDS // 15), "--members", "--json") as process:
         output, errors = process.communicate(timeout=LASTS_AT_MOST_S)
     assert process.returncode == 0, errors[-2000:]
     seeds = json.loads(output)

@@ -184,6 +184,8 @@ def test_the_command_makes_a_cluster_and_says_what_to_put_where(
     left = parsed(folder / "client-bob.pem").not_valid_after_utc - datetime.now(UTC)
     assert timedelta(days=6) < left <= timedelta(days=7)
     assert "in place of" in run(capsys, folder, "--node", "n1=host1", "--renew")
+    run(capsys, folder, "--add-node", "n3=host3", "--renew")
+    assert (folder / "node.toml").read_text().count('id = "n3"\napi = "host3:7001"') == 1
 
 
 def test_the_command_writes_one_configuration_for_all_nodes(

@@ -46,7 +46,7 @@ def test_the_files_are_valid(name: str, tmp_path: Path) -> None:
         ("compose.yaml", "env_file:", "env_files:"),
         ("compose.yaml", "restart: unless-stopped", "restart: [always]"),
         ("kubernetes.yaml", "podManagementPolicy", "managementPolicy"),
-        ("kubernetes.yaml", "optional: true", 'optional: "true"'),
+        ("kubernetes.yaml", "runAsNonRoot: true", 'runAsNonRoot: "true"'),
         ("kubernetes.yaml", "replicas: 3", "replicas: three"),
         ("outlast.service", "StateDirectory=", "StateFolder="),
         ("outlast.service", "Restart=always", "Restart=ever"),

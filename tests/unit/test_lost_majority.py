@@ -103,6 +103,15 @@ async def test_what_is_known_to_be_committed_is_read_and_nothing_changes(
         save_copy(remains[0], file, now_ms=5)
 
 
+async def test_a_node_that_has_come_back_empty_is_nothing_to_go_on_from(tmp_path: Path) -> None:
+    config = replace(configs(("n1", "n2", "n3"))[0], data=tmp_path)
+    log = real_log(config)
+    await log.start(Ledger("test"), lambda _: None)
+    await log.stop()
+    with pytest.raises(ProcessTrouble, match="nothing to recover from: n1: it has come back empty"):
+        choose([await asyncio.to_thread(examine, config)], 3)
+
+
 async def test_a_node_that_runs_is_left_alone(folders: list[NodeConfig]) -> None:
     log = real_log(folders[0])
     await log.start(Ledger("test"), lambda _: None)

@@ -212,6 +212,9 @@ def test_who_lists_others_neither_founds_nor_joins() -> None:
         introduce(standing, peer)
         standing.hear(peer, heard())
     assert standing.may_found(BOTH, history=False)
+    assert not standing.admissible(), "they may be waiting"
+    for peer in BOTH:
+        standing.takes_log(peer)
     assert standing.admissible() == standing.joiners()
     introduce(standing, "n2", members=FIVE)
     assert not standing.may_found(BOTH, history=False)
