@@ -233,9 +233,10 @@ def judge(facts: ClusterFacts, report: Report, *, limit_s: float) -> None:
 def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
     said = [node.says for node in facts.nodes if node.says is not None]
     # The leader knows best who counts; an empty node has only its file.
-    best = max(said, key=lambda says: (says["node"] == facts.leader, says["role"] != "joining"), default={"nodes": []})
-    readers = {row["url"] for row in best["nodes"] if not row.get("counts", True)}
-    size = len(best["nodes"] or facts.nodes) - len(readers)
+    best = max(said, key=lambda says: (says["node"] == facts.leader, says["role"] != "joining"), default=None)
+    rows = [] if best is None else best["nodes"]
+    readers = {row["url"] for row in rows if not row.get("counts", True)}
+    size = len(rows or facts.nodes) - len(readers)
     majority = size // 2 + 1
     if facts.leader is None:
         answering = sum(node.says is not None and node.url not in readers for node in facts.nodes)

@@ -55,7 +55,7 @@ export function showNodes(cluster, start, rows = []) {
       make("span", { class: "role" }, node.reachable ? node.role : "does not answer"),
       make("a", { class: "quiet", href: node.url, "data-key": node.id }, new URL(node.url).host),
       node.id === cluster.node ? make("small", { class: "quiet" }, "tells this page") : null,
-      notes[place] ? make("small", { class: "quiet standing" }, notes[place]) : null,
+      notes[place] ? make("small", { class: "quiet" }, notes[place]) : null,
       !node.reachable && start ? make("code", {}, `${start} ${node.id}`) : null,
       node.trouble && make("small", { class: "trouble" }, node.trouble));
   }));
