@@ -1,5 +1,6 @@
 """Serves `/v1/cluster`, `/healthz`, `/readyz` and `/metrics`: the state of a node, and what it knows of the others."""
 
+from ...cluster.replication.log import Member
 from ..errors import NoLeader
 from ..leader.clock_skew import wrong_clocks
 from ..leader.metrics import Metrics
@@ -42,7 +43,7 @@ class Health(RouteGroup):
         nodes = []
         for peer in self._config.nodes:
             is_own = peer.id == self._config.node
-            member = members[peer.id]
+            member = members.get(peer.id, Member(counts=True))
             role = "leader" if peer.id == leadership.leader else "follower" if member.counts else "reader"
             nodes.append(
                 {

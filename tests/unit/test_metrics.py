@@ -172,9 +172,12 @@ async def test_sweeps_and_alarms_are_counted(swept: Participant, monkeypatch: py
     logging.getLogger("outlast.participants.prepared").error("ALARM: %s", "somebody ended a branch by hand")
     logging.getLogger("outlast.participants.prepared").error("no alarm")
     assert value(await scrape(swept.url), "outlast_participant_alarms_total") == 1
+    # Other tests of this process may have left participants that were never stopped.
+    logger = logging.getLogger("outlast.participants")
+    own = logger.handlers[-1]
+    assert "metrics" in type(own).__module__
     await swept.stop()
-    handlers = logging.getLogger("outlast.participants").handlers
-    assert not [each for each in handlers if "metrics" in type(each).__module__]
+    assert own not in logger.handlers
 
 
 @pytest.fixture
