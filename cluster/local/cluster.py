@@ -48,7 +48,7 @@ from .process import (
     stop_all,
 )
 from .service import Service, register
-from .starting import listening, require_accepted, require_alive
+from .starting import ACCEPTED_S, listening, require_accepted, require_alive
 
 __all__ = [
     "AlreadyRunning",
@@ -309,8 +309,7 @@ class LocalCluster:
                     process.spawn()
             finally:
                 self._save()
-        await self._ready(*self._nodes)
-        return await self.wait_for_leader(within_s=within_s, of_all=True)
+        return await self._all_there(within_s)
 
     async def start_rest(self, *, within_s: float = LEADER_S) -> Leader:
         """Start every node that is not running, beside the services that are; on return there is a leader.
@@ -326,8 +325,20 @@ class LocalCluster:
                         process.spawn()
             finally:
                 self._save()
+        return await self._all_there(within_s)
+
+    async def _all_there(self, within_s: float) -> Leader:
+        """The leader, once the others have joined: a majority may begin a cluster, and none of it may fail before."""
         await self._ready(*self._nodes)
-        return await self.wait_for_leader(within_s=within_s, of_all=True)
+        leader = await self.wait_for_leader(within_s=within_s, of_all=True)
+        until_s = time.monotonic() + ACCEPTED_S
+        for node, config in self._configs.items():
+            while len(self._configs) > 1 and not counts(config.data / "log") and time.monotonic() < until_s:
+                require_alive(self.process(node))
+                if (await self.status(node) or {}).get("trouble"):
+                    break
+                await asyncio.sleep(_LOOK_S)
+        return leader
 
     def _require_ports(self, node: str) -> None:
         """Raise `ProcessTrouble` if another program uses a port of this node."""

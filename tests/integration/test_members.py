@@ -176,11 +176,6 @@ async def test_a_cluster_that_the_first_release_has_written_grows(left: Left) ->
 async def test_five_do_not_become_three_or_one_by_changing_files(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path / "c", nodes=5) as cluster:
         for node in ("n1", "n2"):
-
-            async def is_ready(node: str = node) -> bool:
-                return (await cluster.status(node) or {}).get("ready", False)
-
-            await eventually(is_ready, f"{node} counts")
             await cluster.stop_node(node)
             await refuses(
                 cluster, node, 3, "members are n1, n2, n3, n4, n5, and n[12]'s configuration lists n1, n2, n3"
