@@ -11,6 +11,8 @@ So each method reads `cluster.json` before it acts, and each change of it is mad
 
 Everything is stopped by `stop`, which leaving the context calls. Should this process die before that, its nodes and
 services notice and stop by themselves; unless the cluster is `detached`, and shall outlast its starter.
+
+The file is long because it is one public class, whose methods all keep `cluster.json` up to date.
 """
 
 import asyncio
@@ -48,7 +50,7 @@ from .process import (
     stop_all,
 )
 from .service import Service, register
-from .starting import ACCEPTED_S, listening, require_accepted, require_alive
+from .starting import joined, listening, require_accepted, require_alive
 
 __all__ = [
     "AlreadyRunning",
@@ -331,13 +333,8 @@ class LocalCluster:
         """The leader, once the others have joined: a majority may begin a cluster, and none of it may fail before."""
         await self._ready(*self._nodes)
         leader = await self.wait_for_leader(within_s=within_s, of_all=True)
-        until_s = time.monotonic() + ACCEPTED_S
-        for node, config in self._configs.items():
-            while len(self._configs) > 1 and not counts(config.data / "log") and time.monotonic() < until_s:
-                require_alive(self.process(node))
-                if (await self.status(node) or {}).get("trouble"):
-                    break
-                await asyncio.sleep(_LOOK_S)
+        async with self.caller() as caller:
+            await joined({self.process(node): self.url(node) for node in self.nodes if self._is_empty(node)}, caller)
         return leader
 
     def _require_ports(self, node: str) -> None:
@@ -391,7 +388,7 @@ class LocalCluster:
         Raises `KeyError`, and `ProcessTrouble` when it runs, a port is in use, or it ends or waits.
         """
         process = self.process(node)
-        is_empty = len(self.nodes) > 1 and not counts(self._configs[node].data / "log")
+        is_empty = self._is_empty(node)
         if rejoin and is_empty and (await self.status(node) or {}).get("trouble"):
             await self.stop_node(node)  # it waits to be told just that
         async with locked(self.data):
@@ -404,6 +401,9 @@ class LocalCluster:
         if accepted and (rejoin or is_empty):
             async with self.caller() as caller:
                 await require_accepted(process, self.url(node), caller, rejoin=rejoin)
+
+    def _is_empty(self, node: str) -> bool:
+        return len(self.nodes) > 1 and not counts(self._configs[node].data / "log")
 
     async def _ready(self, *nodes: str) -> None:
         await listening({self.process(node): f"{self.url(node)}/healthz" for node in nodes}, ca=self.ca)

@@ -81,6 +81,18 @@ async def require_accepted(process: Process, url: str, caller: Caller, *, rejoin
         await asyncio.sleep(_LOOK_S)
 
 
+async def joined(empty: Mapping[Process, str], caller: Caller) -> None:
+    """Return when these nodes have joined, or say why they cannot, or after `ACCEPTED_S`. Raises `ProcessTrouble`."""
+    deadline_s = time.monotonic() + ACCEPTED_S
+    for process, url in empty.items():
+        while time.monotonic() < deadline_s:
+            require_alive(process)
+            answer = await status(caller, url)
+            if answer is not None and (answer.get("role") != "joining" or answer.get("trouble")):
+                break
+            await asyncio.sleep(_LOOK_S)
+
+
 def require_alive(process: Process) -> None:
     """Raise `ProcessTrouble` if a node has ended, with its last message."""
     if not process.alive:
