@@ -270,7 +270,8 @@ class Client:
         refused: the reason why the step will never complete. The saga is then compensated.
 
         Raises `Conflict` (`not_open`, `not_refusable`), `NotFound`, `Forgotten`, `InvalidRequest`, `NotAllowed`,
-        `Unavailable`, `OutcomeUnknown`, or `NotKnownYet` if the participant has not yet reported the step as started.
+        `Unavailable` or `OutcomeUnknown`. The last has the code `not_known_yet` if the participant has not yet
+        reported the step as started.
         """
         if refused is not None and result is not None:
             raise ValueError("pass either result or refused, not both")

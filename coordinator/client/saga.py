@@ -160,8 +160,8 @@ After = Step | str | Iterable[Step | str] | None
 class Saga:
     """A builder for a saga. The same saga can be submitted any number of times.
 
-    retry_errors: only an explicit `Refuse` triggers compensation. After any other exception in an operation, the step
-        is retried until its timeout, so the saga continues once the service is repaired.
+    retry_errors: if an operation raises an exception other than `Refuse`, retry the step until it or the saga times
+        out, instead of compensating at once. The saga then continues once the service is repaired.
 
     A step's `name` is its branch name. It defaults to the participant's name, with a number appended if that is taken.
     """
