@@ -464,7 +464,7 @@ class Requests:
         for limit, held in (("max_step_result_bytes", 0), ("max_saga_bytes", txn.bulk)):
             most = getattr(self._limits, limit)
             if size and held + size > most:
-                raise TooLarge(f"a result of {size} bytes; at most {most - held} ({limit}); nothing was done")
+                raise TooLarge(f"the result has {size} bytes; at most {most - held} ({limit}); nothing was done")
         if (why := why_not_enough(txn, name, result, self._limits.max_payload_bytes)) is not None:
             raise Unprocessable(f"{why}; nothing was done", code="no_result")
 
@@ -520,8 +520,8 @@ class Requests:
             raise uncertain
         parsed = self._ledger.own_gid(gid)
         if parsed is None or not self._sequences.was_given(parsed):
-            raise NotFound(f"{gid} has not been given to any transaction")
-        entry = Decided(gid=gid, decision=Decision.ABORT, reason="never begun, and asked for by a participant in doubt")
+            raise NotFound(f"{gid} has not been assigned to any transaction")
+        entry = Decided(gid=gid, decision=Decision.ABORT, reason="never begun, but a participant asked for its outcome")
         applied = await self._group_commit.propose(entry, 200)
         if applied.txn is None or applied.txn.decision is None:
             raise NotKnownYet(f"{gid} could not be settled: {applied.verdict.value}")
@@ -533,7 +533,7 @@ class Requests:
         if parsed is None:
             return None
         if parsed.epoch > self._ledger.epoch:
-            return NotKnownYet(f"{gid} belongs to a later leader than this node has heard of")
+            return NotKnownYet(f"{gid} is from a later epoch than this node has seen")
         if self._sequences.may_begin(parsed):
             return NotKnownYet(f"{gid} is still being written to the log")
         return None

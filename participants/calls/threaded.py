@@ -88,8 +88,8 @@ def report_stuck(what: str, thread: int | None) -> None:
     frame = sys._current_frames().get(thread or 0)  # noqa: SLF001  # documented
     if frame is not None:
         _log.warning(
-            "%s was given up, but keeps its thread until it returns. It can no longer use its branch. Give its "
-            "blocking calls a timeout. It is at:\n%s",
+            "%s was abandoned, but keeps its thread until it returns. It can no longer use its branch. Give its "
+            "blocking calls a timeout. Its current stack:\n%s",
             what,
             "".join(traceback.format_stack(frame, _FRAMES_SHOWN)).rstrip(),
         )

@@ -78,11 +78,11 @@ def database_tag(database: str) -> str:
 def unfit(gid: Gid, branch: str) -> str | None:
     """Returns the reason why a branch cannot have this name, or None if it can."""
     if gid.number >= NUMBER_LIMIT:
-        return "unfit_gid: its epoch is beyond what a table can hold"
+        return "unfit_gid: its epoch is too large for Outlast's tables"
     try:
         too_long = len(branch.encode()) > NAME_LIMIT_BYTES
     except UnicodeEncodeError:
-        return "unfit_branch: its name is no Unicode text"
+        return "unfit_branch: its name is not valid Unicode"
     return f"unfit_branch: its name needs more than {NAME_LIMIT_BYTES} bytes" if too_long else None
 
 

@@ -66,7 +66,7 @@ async def check(connection: Any, settings: PreparedSettings, *, accept_unsafe: b
         )
     elif slots < settings.work_connections:
         _log.warning(
-            "max_prepared_transactions is %d, below the %d branches that may work at once: more are refused",
+            "max_prepared_transactions is %d, but up to %d branches may run at once: excess branches are refused",
             slots,
             settings.work_connections,
         )
@@ -159,4 +159,4 @@ async def create_tables(connection: PostgresConnection, schema: str, *names: str
         where = f"{identifier(schema)}.{table}"
         for right in _RIGHTS:
             if not (await connection.rows("SELECT has_table_privilege(%s, %s)", (where, right)))[0][0]:
-                raise Misconfigured(f"user {user} lacks rights: GRANT {', '.join(_RIGHTS)} ON {where} TO {user}")
+                raise Misconfigured(f"user {user} lacks privileges: GRANT {', '.join(_RIGHTS)} ON {where} TO {user}")

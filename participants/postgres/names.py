@@ -44,7 +44,7 @@ _DIGEST_CHARS: Final = 16
 def unfit(gid: Gid, branch: str) -> str | None:
     """Why no branch can have this name; None if it can."""
     if gid.number >= NUMBER_LIMIT:
-        return "unfit_gid: its epoch is beyond what a table can hold"
+        return "unfit_gid: its epoch is too large for Outlast's tables"
     try:
         too_long = len(transaction_name(str(gid), branch)) > NAME_LIMIT_BYTES
     except UnicodeEncodeError:

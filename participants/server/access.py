@@ -63,8 +63,8 @@ class Guard:
         if wanted is None:
             if self._local_only and not _is_from_here(request):
                 detail = (
-                    "without a caller_token only processes of this machine may call, by its address and not through "
-                    "a proxy"
+                    "without a caller_token, this participant accepts only direct requests from this machine: "
+                    "use its loopback address, and no proxy"
                 )
                 raise Problem(403, "forbidden", detail)
             if self._settings.certificate is None and may_be_a_site(request.headers):

@@ -63,7 +63,7 @@ _LATE_S: Final = 0.02
 """The rate limit catches up on queries that timers or a busy machine have delayed by up to this much."""
 
 _ALARMS: Final = {404: "does not know it", 410: "no longer retains it"}
-_ALL_FOREIGN: Final = "is of another cluster, as are all others that are configured"
+_ALL_FOREIGN: Final = "belongs to another cluster, as do all other configured coordinators"
 _HOLDS_NOTHING: Final = frozenset({Acked, Refused, ReadOnly})
 _OUTCOMES: Final[dict[str, type[Commit] | type[Abort]]] = {"committed": Commit, "aborted": Abort}
 

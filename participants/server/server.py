@@ -118,9 +118,9 @@ class Participant(ServedManager):
             reload(self._tls, self._settings)
             self._expiry.update(expiry(self._settings))
         except SettingsError as error:
-            _log.error("the certificate stays as it was: %s", error)
+            _log.error("reload failed, keeping the current certificate: %s", error)
         else:
-            _log.info("certificate and key were read again")
+            _log.info("the certificate and key were reloaded")
 
     async def stop(self) -> None:
         """Finishes the running batches, answers the remaining requests, and closes the manager."""

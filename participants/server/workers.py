@@ -117,7 +117,7 @@ class Workers:
             await asyncio.sleep(_TRY_EVERY_S)
             try:
                 if await self._begin(turn, where):
-                    _log.info("this worker answers for all workers of %s now", self._path)
+                    _log.info("this worker has taken over, and serves all workers that share %s", self._path)
                     return
             except Exception as error:  # noqa: BLE001  # see above
                 _log.error("the participant of %s cannot be opened, and will be tried again: %s", self._path, error)

@@ -195,7 +195,7 @@ def run_script(db: apsw.Connection, script: str, *, creates_missing: bool = Fals
         word = statement[:8].upper()
         if word == "ROLLBACK":
             raise apsw.SQLError(
-                f"line {line} of the schema is a ROLLBACK, which usually means that it is a dump that has failed"
+                f"line {line} of the schema is a ROLLBACK, which usually means that it comes from a failed dump"
             )
         if not _NOT_ITS_OWN.match(statement) and (word.startswith("CREATE") or not creates_missing):
             try:

@@ -168,7 +168,8 @@ class BackupRoutes(RouteGroup):
             base = base_above(header.epoch, self._ledger.epoch, above)
             if base is None:
                 raise Unprocessable(
-                    f"gids have no room for epochs beyond {header.epoch} and a margin: use a cluster with another name"
+                    f"the epoch after the restore would be too large for a gid (the backup has epoch {header.epoch}): "
+                    "use a cluster with another name"
                 )
             applied = await self._requests.log(
                 CopyInstalled(restore=restore, pieces=trailer.pieces, digest=trailer.digest, epoch_base=base), 200
@@ -181,7 +182,7 @@ class BackupRoutes(RouteGroup):
             raise
         if applied.verdict is not Verdict.APPLIED:
             if not self._ledger.is_fresh:
-                raise NotEmpty("this cluster has had transactions meanwhile; nothing was done")
+                raise NotEmpty("this cluster has had transactions since the restore began; nothing was done")
             raise NotRestored(f"the backup was rejected: {applied.detail or applied.verdict.value}; nothing was done")
         _log.warning("restored %d transactions from a backup made at %d", header.transactions, header.made_at)
         body = {"restored": header.to_plain(), "epoch_base": base, "reconciliation": self._inquiry.status()}

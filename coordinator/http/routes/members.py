@@ -38,11 +38,11 @@ class Members(RouteGroup):
         return await self._relay.run(request, here)
 
     async def _change(self, request: Request, *, counts: bool) -> HttpResponse:
-        self._driver.level.require_of_leader(MEMBERS, "changes of members")
+        self._driver.level.require_of_leader(MEMBERS, "membership changes")
 
         async def here() -> HttpResponse:
             self._driver.leadership.require()
-            self._driver.level.require(MEMBERS, "changes of members")
+            self._driver.level.require(MEMBERS, "membership changes")
             node = self._node(request)
             try:
                 await self._log.let_count(node, counts=counts)

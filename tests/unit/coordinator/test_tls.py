@@ -778,7 +778,7 @@ async def test_a_participants_certificate_is_reloaded(pki: Pki, caplog: pytest.L
         assert after != before
         pair.certificate.write_text("nonsense")
         participant.reload()
-        assert "stays as it was" in caplog.text
+        assert "keeping the current certificate" in caplog.text
         assert await serial() == after
     async with serving() as plain:
         plain.reload()

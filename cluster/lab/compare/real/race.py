@@ -40,7 +40,7 @@ async def measure(
                 race = automata.race if protocol in (ALONE, *MODULES) else nodes.race
                 outcomes.append(await race(protocol, fault, seed, folder))
             except (TimeoutError, ClientError) as error:
-                why = f"{protocol}, {fault.value}: {error or 'something took too long'}"
+                why = f"{protocol}, {fault.value}: {str(error) or 'the run timed out'}"
                 raise ProcessTrouble(f"{why}; try again when this machine is less busy") from error
     tell(len(wanted), len(wanted))
     return Results([], outcomes)

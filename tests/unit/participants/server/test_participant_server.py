@@ -801,7 +801,7 @@ async def test_a_cluster_that_cannot_be_asked_delays_no_other(caplog, listed):
             await caller.send_all(*(prepare(number) for number in range(100, 300)))
             await caller.shows(prepared=20)
             assert node.asked.total() - asked < 300, "the others are asked about less often"
-    assert caplog.text.count("of another cluster, as are all others that are configured") == (0 if listed else 20)
+    assert caplog.text.count("another cluster, as do all other configured coordinators") == (0 if listed else 20)
 
 
 async def test_a_redirect_is_not_followed():
