@@ -29,6 +29,7 @@ _WRITING_WORDS: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "CAL
 _BEFORE: Final = re.compile(r"(?:\s|\(|/\*(?!!|M!).*?\*/|--\s[^\n]*\n|#[^\n]*\n)*", re.DOTALL)
 _WORD: Final = re.compile(r"[A-Za-z]+")
 _LOCKING: Final = re.compile(r"\bFOR\s+UPDATE\b", re.IGNORECASE)
+_RETURNING: Final = re.compile(r"\bRETURNING\b", re.IGNORECASE)
 _SHARED: Final = re.compile(r"\b(?:LOCK\s+IN\s+SHARE\s+MODE|FOR\s+SHARE)\b", re.IGNORECASE)
 _QUOTED: Final = re.compile(r"'(?:[^'\\]|\\.|'')*'|\"(?:[^\"\\]|\\.|\"\")*\"|`[^`]*`", re.DOTALL)
 
@@ -116,6 +117,8 @@ class MariaDbBranch(Publishes):
                 self.only_reads = False
             self.writes += word in _WRITING_WORDS
             changed, last_id, rows = await self._runs.run(sql, parameters)
+            # WITH can introduce a query or a write. A write has no result set, unless it asks for one.
+            self.writes += word == "WITH" and (rows is None or _RETURNING.search(sql) is not None)
         except BaseException as error:
             self.failure = error
             raise

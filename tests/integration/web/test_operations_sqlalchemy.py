@@ -81,6 +81,13 @@ async def think_twice(branch: Any) -> None:
         await session.rollback()
 
 
+@operations.operation("roll back")
+async def roll_back(branch: Any, sql: str) -> None:
+    async with branch.session() as session:
+        await session.execute(text(sql))
+        await session.rollback()
+
+
 @operations.operation("publish twice")
 async def publish_twice(branch: Any, writes: bool) -> None:
     """Rolls back an event, and perhaps a statement, before the session itself has done anything."""
@@ -188,6 +195,20 @@ async def test_after_a_rollback_the_operation_continues_or_is_refused(bench: Ben
     assert isinstance(vote, Prepared)
     await bench.commit(gid)
     assert await bench.balance("ann") == 100 - ("account" in body)
+
+
+async def test_a_rollback_covers_writes_that_begin_with_a_common_table_expression(bench: Bench) -> None:
+    chosen = "WITH chosen AS (SELECT 'ann' AS name)"
+    query = f"{chosen} SELECT name FROM chosen WHERE name <> 'update'"
+    vote = await bench.prepare(gid := bench.gid(), op="roll back", sql=query)
+    assert isinstance(vote, Prepared | ReadOnly)
+    await bench.abort(gid)
+    for write in ("UPDATE account SET balance = 0", "DELETE FROM account"):
+        sql = f"{chosen} {write} WHERE name IN (SELECT name FROM chosen)"
+        # MariaDB rejects this syntax, MySQL refuses the rollback, and PostgreSQL undoes the write.
+        if isinstance(await bench.prepare(gid := bench.gid(), op="roll back", sql=sql), Prepared):
+            await bench.commit(gid)
+        assert await bench.balance("ann") == 100
 
 
 @pytest.mark.parametrize("writes", [False, True])
