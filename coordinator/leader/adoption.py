@@ -56,7 +56,7 @@ class Adoption:
             else:
                 plain.append(number)
                 # All floors are set before any message is sent, because a floor must never fall.
-                self.floors.name(number, txn.branches)
+                self.floors.began(number, txn.branches)
                 if txn.active:
                     self.floors.opened(number)
         # The newest sagas come first: they are in progress, while the oldest are probably in long waits.

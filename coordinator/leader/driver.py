@@ -500,7 +500,7 @@ class Driver:
         running, is_saga = self._running.get(txn.gid), txn.protocol == SAGA
         if running is None:
             if txn.ended_at is None:
-                names = self._open_sagas.opened if is_saga else self._floors.name
+                names = self._open_sagas.opened if is_saga else self._floors.began
                 names(self._number(txn), txn.branches)
                 self._adopt(txn, first=type(entry) is Begun)
             return

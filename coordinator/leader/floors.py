@@ -1,8 +1,13 @@
 """Computes each participant's floor: the gid below which the participant may drop its records.
 
-The floor is the lowest unfinished gid number that involves the participant, or still may. It only rises, because
-transactions begin in the order of their numbers and an ended transaction never becomes unfinished again. An active
-transaction may enlist any participant at any moment, so no floor may be above it.
+The floor is the lowest gid number that is either unfinished at the participant, or undecided anywhere. It only rises,
+because transactions begin in the order of their numbers, and neither a decision nor an end is ever taken back.
+
+An undecided transaction holds every floor, for two reasons. If it is active, it may still enlist any participant. And
+participants may share their records, when one server has two names or two servers use one database. A floor that is
+sent to one of them then applies to the other, which would refuse a pending prepare below it. This delay is limited by
+the transaction's timeout. A decided transaction can wait indefinitely for a participant that is down, so it holds only
+the floors of its own participants.
 
 Transactions end in any order, so the numbers are kept in heaps. An ended number is dropped when it reaches the top.
 """
@@ -26,13 +31,19 @@ class Floors:
         self._naming: dict[str, list[int]] = {}
         """The numbers that name each participant, as a heap."""
         self._active: set[int] = set()
-        self._oldest_active: list[int] = []
-        """A heap of the active numbers, and of some that are not active any more."""
+        self._undecided: list[int] = []
+        """A heap of the undecided numbers, and of some that have been decided since."""
 
     @property
     def active(self) -> int:
         """How many transactions are active."""
         return len(self._active)
+
+    def began(self, number: int, branches: Iterable[Branch]) -> None:
+        """Add an unfinished transaction that this leader has begun or taken over."""
+        self._drop_decided()
+        heapq.heappush(self._undecided, number)
+        self.name(number, branches)
 
     def name(self, number: int, branches: Iterable[Branch]) -> None:
         """Add the participants of these branches, which this unfinished transaction names."""
@@ -45,9 +56,8 @@ class Floors:
             heapq.heappush(numbers, number)
 
     def opened(self, number: int) -> None:
-        """Add an active transaction."""
+        """Count an active transaction."""
         self._active.add(number)
-        heapq.heappush(self._oldest_active, number)
 
     def closed(self, number: int) -> None:
         """Remove a transaction that is not active any more."""
@@ -61,7 +71,7 @@ class Floors:
         """Forget all floors, because this node is no longer the leader."""
         self._naming.clear()
         self._active.clear()
-        self._oldest_active.clear()
+        self._undecided.clear()
 
     def floor(self, participant: str) -> int | None:
         """The number below which the participant may drop its records; None if it has no unfinished transaction."""
@@ -70,6 +80,12 @@ class Floors:
             heapq.heappop(numbers)
         if not numbers:
             return None
-        while self._oldest_active and self._oldest_active[0] not in self._active:
-            heapq.heappop(self._oldest_active)
-        return min([numbers[0], *self._oldest_active[:1]])
+        self._drop_decided()
+        return min([numbers[0], *self._undecided[:1]])
+
+    def _drop_decided(self) -> None:
+        while self._undecided:
+            txn = self._ledger.unfinished.get(self._undecided[0])
+            if txn is not None and txn.decision is None:
+                return
+            heapq.heappop(self._undecided)

@@ -21,7 +21,7 @@ class Stamps:
         self.renew()
 
     def renew(self) -> None:
-        """Clear the cache, because a transaction has ended or can no longer enlist participants."""
+        """Clear the cache, because a floor may have risen."""
         self._made.clear()
 
     def of(self, participant: str) -> Stamp:

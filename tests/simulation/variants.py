@@ -207,12 +207,12 @@ class TrustsADeferredSeal(Driver):
 
 
 class NothingHoldsFloors(Driver):
-    """Floors rise above transactions that may yet come to name anybody."""
+    """Floors rise above the undecided transactions of other participants."""
 
     def __init__(self, **named: Any) -> None:
         super().__init__(**named)
         floors: Any = self._floors
-        floors.opened = lambda _number: None
+        floors.began = floors.name
 
 
 class WaitsForNobody(Driver):
@@ -503,7 +503,7 @@ VARIANTS: Mapping[str, Variant] = {
     "a deferred seal is taken for the votes": Variant(
         first=4, naming=True, classes=Classes(node=_node(_driver_type=TrustsADeferredSeal)), caught_by=("atomicity",)
     ),
-    "floors rise above active transactions": Variant(
+    "floors rise above undecided transactions": Variant(
         classes=Classes(node=_node(_driver_type=NothingHoldsFloors)), caught_by=("floors",)
     ),
     "a leader waits for no upgrade": Variant(

@@ -1,7 +1,7 @@
 """Floors: every transaction that a participant is allowed to forget has ended, and will never be asked about again.
 
-Below a participant's floor there is no unfinished transaction that involves it or still could: an application may
-enlist any participant while its transaction is active. Sagas are not covered by floors.
+Below a participant's floor there is no unfinished transaction that involves it, and no undecided transaction at all.
+Sagas are not covered by floors.
 """
 
 from typing import TYPE_CHECKING
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
 
 def _named(txn: "Transaction") -> frozenset[str] | None:
-    """Whom it names; None: it may come to name anybody."""
-    return None if txn.active else frozenset(branch.participant for branch in txn.branches)
+    """The participants whose floors the transaction holds. None means all participants."""
+    return None if txn.decision is None else frozenset(branch.participant for branch in txn.branches)
 
 
 class FloorsHold(Checker):
@@ -32,7 +32,7 @@ class FloorsHold(Checker):
     def __init__(self) -> None:
         super().__init__()
         self._open: dict[int, frozenset[str] | None] = {}
-        """By its number, whom an unfinished transaction names; None: it may come to name anybody."""
+        """The result of `_named` for each unfinished transaction, by its number."""
         self._closed: set[int] = set()
         self._heard: dict[str, int] = {}
         self._told_from = 0
@@ -57,7 +57,7 @@ class FloorsHold(Checker):
         if txn.ended_at is not None:
             self._closed.add(parsed.number)
             self._open.pop(parsed.number, None)
-        elif not txn.active:
+        elif txn.decision is not None:
             self._open[parsed.number] = _named(txn)
         elif parsed.number not in self._open:
             self._open[parsed.number] = None
@@ -71,5 +71,5 @@ class FloorsHold(Checker):
                 continue
             for number, names in self._open.items():
                 if number < horizon.floor and (names is None or bank.name in names):
-                    is_active = " is active, and" if names is None else ""
-                    self.complain(f"{Gid.of_number('sim', number)}{is_active} is below the floor of {bank.name}")
+                    undecided = " is undecided, and" if names is None else ""
+                    self.complain(f"{Gid.of_number('sim', number)}{undecided} is below the floor of {bank.name}")

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import tracemalloc
 from collections.abc import AsyncIterator, Callable, Sequence
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -958,15 +959,32 @@ async def test_an_unfinished_transaction_holds_the_floor_of_its_participants_onl
         assert scripted.heard[-1].body["floor"] == gid
 
 
+async def test_an_undecided_transaction_holds_the_floor_of_every_participant(
+    led: Led, scripted: ScriptedParticipant
+) -> None:
+    """If the two participants shared a database, a higher floor would make `slow` refuse its prepare as ended."""
+    async with ScriptedParticipant(on("prepare", saying({}))) as slow:
+        await led.running.register("stock", scripted.url)
+        await led.running.register("slow", slow.url)
+        oldest = await led.begin("slow", timeout_s=300)
+        for _ in range(3):
+            assert (await led.running.submit("stock", wait="ended")).json["state"] == "committed"
+        assert {heard.body["floor"] for heard in scripted.heard} == {oldest}
+        slow.rule = honest
+        await eventually(lambda: led.ledger.get(oldest).ended_at is not None)
+        gid = (await led.running.submit("stock", wait="ended")).json["gid"]
+        assert scripted.heard[-1].body["floor"] == gid
+
+
 def test_a_stuck_transaction_keeps_no_later_numbers_in_memory() -> None:
     ledger = Ledger("test")
     floors = Floors(ledger)
     branch = Branch(name="b", participant="quick", payload=b"")
-    ledger.unfinished[0] = cast("Transaction", None)
+    ledger.unfinished[0] = cast("Transaction", SimpleNamespace(decision=Decision.COMMIT))
     tracemalloc.start()
     try:
         for number in range(20_000):
-            floors.name(number, [branch])
+            floors.began(number, [branch])
         assert tracemalloc.get_traced_memory()[0] < 100_000
     finally:
         tracemalloc.stop()
