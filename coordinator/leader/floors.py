@@ -42,18 +42,13 @@ class Floors:
     def began(self, number: int, branches: Iterable[Branch]) -> None:
         """Add an unfinished transaction that this leader has begun or taken over."""
         self._drop_decided()
-        heapq.heappush(self._undecided, number)
+        self._push(self._undecided, number)
         self.name(number, branches)
 
     def name(self, number: int, branches: Iterable[Branch]) -> None:
         """Add the participants of these branches, which this unfinished transaction names."""
         for branch in branches:
-            numbers = self._naming.setdefault(branch.participant, [])
-            if len(numbers) > _ROOM and len(numbers) > 2 * len(self._ledger.unfinished):
-                # A transaction that is stuck at another participant keeps all later numbers in the heap.
-                numbers[:] = [old for old in numbers if old in self._ledger.unfinished]
-                heapq.heapify(numbers)
-            heapq.heappush(numbers, number)
+            self._push(self._naming.setdefault(branch.participant, []), number)
 
     def opened(self, number: int) -> None:
         """Count an active transaction."""
@@ -82,6 +77,13 @@ class Floors:
             return None
         self._drop_decided()
         return min([numbers[0], *self._undecided[:1]])
+
+    def _push(self, numbers: list[int], number: int) -> None:
+        if len(numbers) > _ROOM and len(numbers) > 2 * len(self._ledger.unfinished):
+            # A stuck transaction keeps all later numbers in the heap, and popping them all at once stalls the leader.
+            numbers[:] = [old for old in numbers if old in self._ledger.unfinished]
+            heapq.heapify(numbers)
+        heapq.heappush(numbers, number)
 
     def _drop_decided(self) -> None:
         while self._undecided:

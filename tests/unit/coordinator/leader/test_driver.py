@@ -976,11 +976,12 @@ async def test_an_undecided_transaction_holds_the_floor_of_every_participant(
         assert scripted.heard[-1].body["floor"] == gid
 
 
-def test_a_stuck_transaction_keeps_no_later_numbers_in_memory() -> None:
+@pytest.mark.parametrize("decision", [Decision.COMMIT, None], ids=["decided", "undecided"])
+def test_a_stuck_transaction_keeps_no_later_numbers_in_memory(decision: Decision | None) -> None:
     ledger = Ledger("test")
     floors = Floors(ledger)
     branch = Branch(name="b", participant="quick", payload=b"")
-    ledger.unfinished[0] = cast("Transaction", SimpleNamespace(decision=Decision.COMMIT))
+    ledger.unfinished[0] = cast("Transaction", SimpleNamespace(decision=decision))
     tracemalloc.start()
     try:
         for number in range(20_000):
@@ -989,6 +990,9 @@ def test_a_stuck_transaction_keeps_no_later_numbers_in_memory() -> None:
     finally:
         tracemalloc.stop()
     assert floors.floor("quick") == 0
+    ledger.unfinished[20_000] = cast("Transaction", SimpleNamespace(decision=None))
+    floors.began(20_000, [Branch(name="b", participant="other", payload=b"")])
+    assert floors.floor("other") == (0 if decision is None else 20_000)
 
 
 # ------------------------------------------------------------------------------------------------ forgetting
