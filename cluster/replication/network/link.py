@@ -39,6 +39,9 @@ from ..settings import TransportSettings
 from .log_limiter import LogLimiter
 from .messages import BadFrame, unpack
 
+# A Python that was built with old Linux headers, such as conda-forge's, lacks this name although the kernel has it.
+_TCP_USER_TIMEOUT: int = getattr(socket, "TCP_USER_TIMEOUT", 18)
+
 _log = logging.getLogger(__name__)
 
 _LENGTH = struct.Struct(">I")
@@ -289,4 +292,4 @@ def _set_options(sock: socket.socket | None, unanswered_timeout_s: float) -> Non
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, int(unanswered_timeout_s / 2)))
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, max(1, int(unanswered_timeout_s / 2)))
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(unanswered_timeout_s * 1000))
+    sock.setsockopt(socket.IPPROTO_TCP, _TCP_USER_TIMEOUT, int(unanswered_timeout_s * 1000))

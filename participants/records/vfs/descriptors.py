@@ -18,6 +18,10 @@ FileId = tuple[int, int]
 _FLOCK: Final = struct.Struct("hhqqi0q")
 """Linux's `struct flock`: type, whence, start, length and process id."""
 
+# A Python that was built with old Linux headers, such as conda-forge's, lacks these names although the kernel has them.
+_F_OFD_GETLK: Final[int] = getattr(fcntl, "F_OFD_GETLK", 36)
+_F_OFD_SETLK: Final[int] = getattr(fcntl, "F_OFD_SETLK", 37)
+
 _TO_THE_END: Final = 0
 
 
@@ -60,7 +64,7 @@ class OpenFile:
     def lock(self, kind: int, start: int, length: int = 1) -> bool:
         """Sets bytes to `F_RDLCK`, `F_WRLCK` or `F_UNLCK` without waiting; false if another lock is in the way."""
         try:
-            fcntl.fcntl(self._descriptor, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
+            fcntl.fcntl(self._descriptor, _F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
         except OSError as error:
             if error.errno in (errno.EAGAIN, errno.EACCES):
                 return False
@@ -70,7 +74,7 @@ class OpenFile:
     def lock_of_others(self, byte: int) -> int:
         """The kind of lock that somebody else has on a byte, or `F_UNLCK`."""
         asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)
-        return int(_FLOCK.unpack(fcntl.fcntl(self._descriptor, fcntl.F_OFD_GETLK, asked))[0])
+        return int(_FLOCK.unpack(fcntl.fcntl(self._descriptor, _F_OFD_GETLK, asked))[0])
 
     def release(self) -> None:
         """Releases its locks, and closes the file as soon as that is safe."""

@@ -219,7 +219,7 @@ def test_lock_that_fails_is_an_error_and_never_success(own, monkeypatch, caplog)
 
 
 def test_kernel_without_ofd_locks_gets_standard_locking_and_a_warning(path, monkeypatch, caplog):
-    monkeypatch.setattr("fcntl.F_OFD_GETLK", 9999)
+    monkeypatch.setattr("outlast.participants.records.vfs.descriptors._F_OFD_GETLK", 9999)
     with closing(opened(path)) as own:
         own.execute(ADD)
         assert count(own) == 1
