@@ -147,7 +147,8 @@ def test_a_batch_whose_subscriber_does_not_answer_is_given_up_as_a_whole(shop, m
     async def handle(_batch):
         raise Unavailable("the database is down")
 
-    monkeypatch.setattr(relay, "BATCH_WITHIN_S", 1.0)
+    # The batch must be sent before this deadline, or it is split instead of getting stuck.
+    monkeypatch.setattr(relay, "BATCH_WITHIN_S", 5.0)
     monkeypatch.setattr(relay, "_ASK_AGAIN_S", 600.0)
     monkeypatch.setattr(shop.manager, "handle", handle)
     shop.place("abc")

@@ -35,13 +35,23 @@ PATIENCE_S = 120.0
 
 
 @pytest.fixture(scope="module")
-def rabbitmq(tmp_path_factory):
+def shared_broker(tmp_path_factory):
     broker = RabbitMq(tmp_path_factory.mktemp("rabbitmq"))
     try:
         broker.start()
         yield broker
     finally:
         broker.kill()
+
+
+@pytest.fixture
+async def rabbitmq(shared_broker):
+    """The broker, without the queues and messages of earlier tests."""
+    async with await aio_pika.connect(shared_broker.url) as connection:
+        channel = await connection.channel()
+        for name in ("stock", "stock.dead", "mail", "mail.dead", "seen"):
+            await channel.queue_delete(name)
+    return shared_broker
 
 
 def written(name, broker, port=0, node=""):
@@ -208,6 +218,8 @@ async def test_without_the_id_of_its_message_an_event_is_done_twice(rabbitmq, tm
     assert key in FILES[name]
     monkeypatch.setitem(FILES, name, FILES[name].replace(key, ""))
     async with World(tmp_path, rabbitmq) as world, await aio_pika.connect(rabbitmq.url) as connection:
+        for queue in ("stock", "seen"):
+            await queue_of(await connection.channel(), queue)
         await world.start()
         world.publish(range(KEYS))
         await world.arrive(KEYS)
@@ -222,9 +234,8 @@ async def channel(rabbitmq):
     async with await aio_pika.connect(rabbitmq.url) as connection:
         channel = await connection.channel()
         for service in ("stock", "mail"):
-            await (await queue_of(channel, service)).purge()
+            await queue_of(channel, service)
         yield channel
-        await channel.queue_delete("mail")
 
 
 async def send(channel, body, message_id):

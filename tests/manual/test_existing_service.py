@@ -128,6 +128,15 @@ ORDER = b'{"account":"ann","cents":450}'
 class Strict(World):
     """The participant, a payment service that does what such services' documents say, and a coordinator's messages."""
 
+    def __init__(self, folder, payments, port):
+        super().__init__(folder, payments, port)
+        # By default, a participant answers `Pending` after one second, which a slow disk can take up by itself.
+        program = folder / "authorizing.py"
+        code, call = program.read_text(), f"port={port})"
+        assert code.count(call) == 1
+        patient = code.replace(call, f"port={port}, settings=ServerSettings(answer_within_s=60))")
+        program.write_text(f"from outlast.participants.settings import ServerSettings\n{patient}")
+
     async def restart(self):
         if self.processes:
             await self.kill("authorizing.py")

@@ -12,8 +12,10 @@ from typing import Any
 from unittest.mock import patch
 
 from outlast.cluster.cli import main
+from outlast.cluster.local.cluster import LocalCluster
 from outlast.cluster.local.ports import HOST, free_ports
 from tests.support.waiting import wait_until
+from tests.support.world import UNHURRIED
 
 HERE = Path(__file__).parent
 NODES = 3
@@ -74,6 +76,8 @@ class User:
     def __init__(self, folder: Path) -> None:
         self.folder, self.data = folder, folder / "c"
         self.started: list[subprocess.Popen[str]] = []
+        # With the default election timeout, a stall of the machine could abort a transaction that must commit.
+        LocalCluster(self.data, nodes=NODES, settings=UNHURRIED).lay_out()
         self.told = json.loads(outlast("up", "--data", self.data, "--nodes", NODES, "--detach", "--json"))
         self.urls = [row["url"] for row in json.loads((self.data / "cluster.json").read_text())["nodes"]]
         self.stock, self.echo, self.nowhere = (f"http://{HOST}:{port}" for port in free_ports(3))

@@ -7,6 +7,7 @@ import asyncio
 import json
 import os
 import sys
+import threading
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,7 +18,7 @@ from outlast import Client, Operations, Saga
 from outlast.cluster.local.cluster import LocalCluster
 from outlast.participants.server import start
 from outlast.participants.sqlite import SqliteBranch, SqliteManager
-from tests.support.world import UNHURRIED, eventually
+from tests.support.world import PATIENCE_S, UNHURRIED, eventually
 
 pytestmark = pytest.mark.tools
 
@@ -26,6 +27,7 @@ AT_ONCE: Final = 50
 
 SCHEMA: Final = "CREATE TABLE IF NOT EXISTS sales(step TEXT PRIMARY KEY NOT NULL, undone INTEGER NOT NULL DEFAULT 0);"
 operations = Operations()
+leader_killed = threading.Event()
 
 
 @operations.operation("sell")
@@ -35,6 +37,9 @@ def sell(branch: SqliteBranch) -> None:
 
 @operations.undo("sell")
 def take_back(branch: SqliteBranch, done: None) -> None:
+    # The last tenth waits, so that the compensations cannot finish before the test has killed the leader.
+    if not leader_killed.is_set() and branch.execute("SELECT sum(undone) FROM sales").get >= MANY * 0.9:
+        leader_killed.wait(PATIENCE_S)
     branch.execute("UPDATE sales SET undone = undone + 1 WHERE step = ?", (branch.idempotency_key,))
 
 
@@ -83,6 +88,7 @@ async def test_each_saga_is_compensated_once_although_the_leader_dies(tmp_path: 
         await eventually(lambda: sales(undone=1) > 200, "some are cancelled")
         await cluster.kill_leader()
         assert sales(undone=1) < MANY, "it died in the midst of them"
+        leader_killed.set()
         status, told = await cancelling
         assert (status, {end: len(found) for end, found in told.items() if found}) == (0, {"cancelled": MANY})
         assert sorted(told["cancelled"]) == sorted(gids)

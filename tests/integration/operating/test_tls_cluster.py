@@ -22,6 +22,7 @@ from outlast.coordinator.config import split_address
 from tests.support.certificates import Pair, Pki, gullible
 from tests.support.participants import ScriptedParticipant, on, saying
 from tests.support.waiting import eventually
+from tests.support.world import UNHURRIED
 
 pytestmark = pytest.mark.processes
 
@@ -30,6 +31,9 @@ CHECKOUT = [
     {"participant": "inventory", "payload": {"op": "reserve", "sku": "tea", "quantity": 1}},
     {"participant": "payments", "payload": {"op": "charge", "account": "ann", "amount_cents": 450}},
 ]
+
+# An election caused by a stall of the machine would abort a transaction, or turn an expected response into a 503.
+without_spurious_elections = pytest.mark.parametrize("up", [UNHURRIED], ids=["unhurried"], indirect=True)
 
 
 def outlast(*words: object, status: int = 0) -> subprocess.CompletedProcess[str]:
@@ -40,9 +44,11 @@ def outlast(*words: object, status: int = 0) -> subprocess.CompletedProcess[str]
 
 
 @pytest.fixture
-def up(tmp_path: Path) -> Iterator[Path]:
-    """`outlast up --tls --shop`, in the background."""
+def up(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
+    """`outlast up --tls --shop`, in the background. The command creates the cluster, unless the test gives settings."""
     data = tmp_path / "c"
+    if hasattr(request, "param"):
+        LocalCluster(data, tls=True, settings=request.param).lay_out()
     outlast("up", "--tls", "--shop", "--detach", "--data", data)
     try:
         yield data
@@ -59,6 +65,7 @@ def client(data: Path, **changed: object) -> Client:
     return Client(cluster.urls, **named)  # type: ignore[arg-type]
 
 
+@without_spurious_elections
 async def test_a_tls_cluster_survives_a_leader_kill(up: Path) -> None:
     running = read_running(up)
     assert running is not None
@@ -117,6 +124,7 @@ async def test_a_tls_cluster_rejects_unauthenticated_clients(up: Path, tmp_path:
         assert token not in (up / config.node / "log.txt").read_text()
 
 
+@without_spurious_elections
 async def test_a_signed_link_authorizes_one_step_on_every_node(up: Path, scripted: ScriptedParticipant) -> None:
     scripted.rule = on("do", saying({"state": "started"}))
     cluster = LocalCluster.open(up)

@@ -9,7 +9,7 @@ import pytest
 from outlast import SyncClient
 from outlast.cluster.lab.servers.postgres import PostgresServer
 from outlast.cluster.lab.servers.server import server_folder
-from outlast.cluster.local.ports import free_ports, is_free
+from outlast.cluster.local.ports import _reserve, free_ports, is_free
 from tests import ROOT
 from tests.support.django_project import Project
 from tests.support.waiting import wait_until
@@ -64,9 +64,14 @@ def test_a_cluster_for_tests_refuses_real_databases(project):
     assert "default.sqlite3, which is not a test database" in project.run("manage.py", "shell", "-c", code, status=1)
 
 
+def first_of_two_ports():
+    """A node also needs the port after its own, so that one is reserved too. None if it is taken."""
+    (port,) = free_ports(1)
+    return port if is_free(port + 1) and _reserve(port + 1) else None
+
+
 def test_the_development_command_reloads_and_survives_a_syntax_error(project):
-    # A single node also reserves the next port.
-    port = wait_until(lambda: next((each for each in free_ports(1) if is_free(each + 1)), None), "two free ports")
+    port = wait_until(first_of_two_ports, "two consecutive free ports")
     url = f"http://127.0.0.1:{port}"
     project.append("boxoffice/settings.py", f"OUTLAST['NODES'] = [{url!r}]")
     project.migrate_and_fill(seats=1, cents=1)
