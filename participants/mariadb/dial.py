@@ -13,7 +13,7 @@ from ..manager import unreachable
 from ..prepared.database import Misconfigured
 from ..prepared.settings import PreparedSettings
 from .dsn import Address
-from .errors import ACCESS_DENIED, code_of, said
+from .errors import ACCESS_DENIED, PLUGIN_NOT_LOADED, code_of, said
 from .flavor import MARIADB, flavor_of, require_supported
 from .session import GRACE_S, Session
 
@@ -91,4 +91,9 @@ def _not_connected(
         return Misconfigured(f"{address} does not support TLS: enable TLS on the server, or change the DSN")
     if first and code_of(error) in ACCESS_DENIED:
         return Misconfigured(f"{name} denied access to {address}: {said(error)}")
+    if first and code_of(error) == PLUGIN_NOT_LOADED:
+        return Misconfigured(
+            f"{name} denied access to {address}: check the user's name, and that the server has loaded the user's"
+            f" authentication plugin: {said(error)}"
+        )
     return unreachable(f"{name} cannot be reached: {said(error)}")

@@ -36,6 +36,9 @@ ALREADY_ENDED: Final = frozenset({WRONG_STATE, ROLLED_BACK, 1613, 1614})
 """The errors of XA END for a branch that is no longer active, for example after a deadlock."""
 HELD: Final = frozenset({LOCK_TIMEOUT, STATEMENT_TIMEOUT, DEADLOCK})
 """The errors of a statement that conflicted with another transaction."""
+PLUGIN_NOT_LOADED: Final = 1524
+"""A login needs a missing plugin. MySQL picks a random plugin for an unknown user, so such a user can get this too."""
+
 ACCESS_DENIED: Final = frozenset({1044, 1045, 1049, 1142, 1227, 1698})
 
 _OPTION_PREVENTS: Final = 1290

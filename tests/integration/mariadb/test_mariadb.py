@@ -568,7 +568,9 @@ async def test_a_timeout_in_the_startup_checks_is_not_a_misconfiguration(bench, 
 
 async def test_denied_access_is_a_misconfiguration_and_a_down_server_is_unavailable(each_server, each_database):
     socket = f"?socket={each_server.socket}"
-    for dsn in (f"mariadb://nobody:wrong@localhost/d{socket}", each_server.dsn("no_such_database")):
+    # MySQL rejects an unknown user with one of several errors, which it picks at random for each name.
+    unknown = [f"mariadb://nobody{number}:wrong@localhost/d{socket}" for number in range(30)]
+    for dsn in (*unknown, each_server.dsn("no_such_database")):
         manager = MariaDbManager(dsn, operations)
         with pytest.raises(Misconfigured, match=f"{each_server.name} denied access") as caught:
             await manager.open()
