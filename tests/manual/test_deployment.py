@@ -100,9 +100,11 @@ class Deployment:
         first = self.nodes.get("n1")
         machine = self.nodes[node] = self.machine(node, image=first)
         clone(machine.home / "outlast")
-        (names,) = re.findall(r"Copy (`node\.toml`.*?)\sand\sthe\snode's own", PAGE, re.DOTALL)
-        own = [f"{node}.pem", f"{node}.key", *(path.name for path in self.desk.home.glob("tls/participant-*.token"))]
-        copy(self.desk, machine, "/etc/outlast", *re.findall(r"`(.+?)`", names), *own)
+        (table,) = re.findall(r"^Copy these files to `/etc/outlast`.*\n\n((?:\|.*\n)+)", PAGE, re.MULTILINE)
+        listed = [name for row in table.splitlines() for name in re.findall(r"`(.+?)`", row.split("|")[1])]
+        names = [name.replace("n1", node) for name in listed if name != "participant-NAME.token"]
+        tokens = [path.name for path in self.desk.home.glob("tls/participant-*.token")]
+        copy(self.desk, machine, "/etc/outlast", *names, *tokens)
         files, start, _ = blocks("Start the nodes", node)
         machine.type(files)
         machine.type(on_image(start, node))
