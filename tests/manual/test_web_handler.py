@@ -47,7 +47,7 @@ async def test_every_outcome_has_an_answer(place: Any, said: bytes, status: int,
         body, *rest = await place(client, 1800)
         assert rest == [status, headers]
         assert body.keys() == ({"gid"} if status == 200 else {"error"})
-        (most,) = re.findall(r"\*\*With the default settings, a call can take (\d+) s\*\*", PAGE)
+        (most,) = re.findall(r"\*\*With the default settings, `submit` can take up to (\d+) s\.\*\*", PAGE)
         assert sum(pauses) <= int(most)
         if body.get("error") in ("unavailable", "the outcome is not known yet"):
             assert sum(pauses) > int(most) - 1, "it did not go on for as long as the page says"
