@@ -30,7 +30,11 @@ def resolve_arguments(command: argparse.ArgumentParser) -> None:
         "--abort", dest="outcome", action="store_const", const="abort", help="record the branch as rolled back"
     )
     command.add_argument("--note", metavar="TEXT", help="an explanation, stored with the transaction")
-    command.add_argument("--tell", action="store_true", help="also send the outcome to the participant")
+    command.add_argument(
+        "--tell",
+        action="store_true",
+        help="also send the outcome to the participant. This cannot run a saga step or deliver an event",
+    )
     add_participant_access(command)
 
 
@@ -46,16 +50,24 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
     branch = next((branch for branch in txn["branches"] if branch["branch"] == arguments.branch), None)
     if branch is None:
         raise NotANode(f"the server is not a node: {txn['gid']} is shown without the branch {arguments.branch}")
+    name = branch["participant"]
     # Running a saga step requires its payload, which this response does not include.
     can_tell = not (is_saga(txn) and arguments.outcome == "commit")
-    if not (arguments.tell and can_tell):
+    if not arguments.tell:
         print_as_asked(arguments, txn)
         if not arguments.json:
             hint = ", or run this again with --tell" if can_tell else ""
             by_hand = "carry it out manually" if is_saga(txn) else "end the branch in its database"
             print(f"recorded; the participant was not told: {by_hand}{hint}")
         return OK
-    name = branch["participant"]
+    if not can_tell:
+        trouble = "--tell cannot run a saga step"
+        told = {"participant": name, "status": None, "state": None, "trouble": trouble}
+        said = (
+            f"recorded as done, but {name} was not told, because {trouble}. The saga continues without retrying "
+            f"the step: check whether {name} has done the work, and otherwise do it manually"
+        )
+        return _report(arguments, txn, told, said, UNKNOWN)
     return await _tell(arguments, caller, txn, name, token=own.get(name, common), ca=ca)
 
 
@@ -86,6 +98,11 @@ async def _tell(
         else:
             told["trouble"] = heard.trouble
             status, said = UNKNOWN, f"recorded; the {call} was sent to {name}, which responded: {heard.trouble}"
+    return _report(arguments, txn, told, said, status)
+
+
+def _report(arguments: argparse.Namespace, txn: dict[str, Any], told: dict[str, Any], said: str, status: int) -> int:
+    """Print the transaction and the result of `--tell`, and return `status`."""
     if arguments.json:
         print_json({**txn, "told": told})
     else:

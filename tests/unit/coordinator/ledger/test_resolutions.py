@@ -1,6 +1,7 @@
 """Manual resolution of branches: which can be resolved, what that changes, and how long it is retained."""
 
 import asyncio
+import json
 import re
 from typing import Any
 
@@ -364,3 +365,20 @@ async def test_a_refused_resolution_sends_nothing_to_the_participant(
     got, _, err = await tx("resolve", stuck, "--branch", "well", "--abort", "--tell")
     assert (got, "needs no resolution" in err) == (1, True)
     assert "abort" not in [each.call for each in scripted.heard]
+
+
+@pytest.mark.parametrize("form", [(), ("--json",)], ids=["text", "json"])
+async def test_tell_does_not_report_success_for_a_saga_step_that_it_cannot_run(
+    node: RunningNode, tx: Any, scripted: ScriptedParticipant, form: tuple[str, ...]
+) -> None:
+    scripted.rule = lambda _: http(500)
+    await node.register("mail", scripted.url)
+    saga = {"protocol": "saga", "wait": "none", "branches": [{"participant": "mail", "kind": "retry"}]}
+    gid = (await node.call("POST", "/v1/transactions", saga)).json["gid"]
+    await eventually(lambda: scripted.heard)
+    status, out, err = await tx("resolve", gid, "--branch", "mail", "--commit", "--tell", *form)
+    assert status == 3
+    assert "recorded as done, but mail was not told" in err
+    assert (await node.show(gid))["branches"][0]["resolved"]["outcome"] == "commit"
+    if form:
+        assert json.loads(out)["told"]["trouble"] == "--tell cannot run a saga step"
