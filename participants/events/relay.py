@@ -37,6 +37,7 @@ from ..settings import ServerSettings
 from .absences import Absences
 from .batches import BATCH_WITHIN_S, BatchSize, batch_payload
 from .event import DELIVERED, is_key
+from .first_cluster import nodes_of_first_cluster
 from .outbox import Census, Count, Outbox, Waiting
 from .payload import payload_of
 
@@ -350,21 +351,8 @@ class Relay:
 
     async def _connected(self, discovered: Sequence[str]) -> Client:
         """Returns a client of the first coordinator's cluster. Only one is used: idempotency keys are per cluster."""
-        first, settings = self._settings.coordinators[0], self._settings
-        known = dict.fromkeys((*settings.coordinators, *discovered))
-        for url in known:
-            client = Client([url], token=settings.coordinator_token, ca=settings.coordinator_ca, patience_s=_AGAIN_S)
-            async with client:
-                with contextlib.suppress(ClientError):
-                    named = {node.url for node in (await client.cluster()).nodes}
-                    if url == first or first in named or url in discovered:
-                        break
-        else:
-            raise Unavailable(
-                f"no node of the cluster of {first} answers; if that node was removed, restart this service with the "
-                "URL of a current node first"
-            )
-        nodes = [url for url in known if url == first or url in named]
+        settings = self._settings
+        nodes = await nodes_of_first_cluster(settings, discovered)
         client = Client(nodes, token=settings.coordinator_token, ca=settings.coordinator_ca)
         return await client.__aenter__()
 

@@ -50,6 +50,19 @@ class _Seed:
         """Whether the listing describes this seed's cluster. Another cluster may have taken over a discovered URL."""
         return listing.teller == self.url or listing.cluster == self.cluster
 
+    def update(self, found: _Listing | str) -> None:
+        """Records a listing of this seed's cluster, or the reason why there is none."""
+        if isinstance(found, str):
+            if self.trouble is None:
+                self.since = time.time()
+                _log.warning("no node answers at %s: %s", ", ".join(self.nodes.urls), found)
+            self.trouble = found
+            return
+        self.trouble = self.since = None
+        if found.ready or self.cluster is None:
+            self.cluster = found.cluster
+            self.nodes.answered(found.teller, None, ",".join(found.urls))
+
 
 class Discovery:
     """Keeps the lists of nodes up to date. `changed` receives all discovered URLs whenever they change."""
@@ -72,7 +85,12 @@ class Discovery:
 
     def peers_of_first(self) -> Sequence[str]:
         """Returns the other nodes of the first coordinator's cluster, which is the one that delivers events."""
-        return self._seeds[0].nodes.urls[1:] if self._seeds else ()
+        if not self._seeds:
+            return ()
+        first = self._seeds[0]
+        # Behind a proxy or a port mapping, nothing is discovered, and only the cluster's name links the URLs.
+        same = [seed for seed in self._seeds if seed is first or (first.cluster and seed.cluster == first.cluster)]
+        return tuple(dict.fromkeys(url for seed in same for url in seed.nodes.urls))[1:]
 
     def status(self) -> list[dict[str, Any]]:
         """Describes each configured URL for `GET /healthz`."""
@@ -103,33 +121,33 @@ class Discovery:
     async def _round(self, session: aiohttp.ClientSession) -> None:
         before = self._discovered()
         answers: dict[str, _Listing | str] = {}
-        for seed in self._seeds:
-            await self._refresh(session, seed, answers)
+        results = [await _listing_for(session, seed, answers) for seed in self._seeds]
+        for seed, found in zip(self._seeds, results, strict=True):
+            # A seed that has been down since the start learns its cluster from a later seed that lists it.
+            is_unknown = isinstance(found, str) and seed.cluster is None
+            seed.update(await _listing_for(session, seed, answers) if is_unknown else found)
         if (after := self._discovered()) != before:
             _log.info("discovered nodes, besides the configured ones: %s", ", ".join(after) or "none")
             self._changed(after)
 
-    async def _refresh(self, session: aiohttp.ClientSession, seed: _Seed, answers: dict[str, _Listing | str]) -> None:
-        """Updates one seed. `answers` is shared by a round, so that a healthy cluster gets only one request."""
-        listings = [each for each in answers.values() if isinstance(each, _Listing)]
-        best = next((each for each in listings if each.ready and seed.url in each.urls), None)
-        for url in seed.nodes.urls:
-            if best is not None and best.ready:
-                break
-            if url not in answers:
-                answers[url] = await _ask(session, url)
-            if isinstance(answer := answers[url], _Listing) and seed.accepts(answer):
-                best = answer
-        if best is None:
-            if seed.trouble is None:
-                seed.since = time.time()
-                _log.warning("no node answers at %s: %s", ", ".join(seed.nodes.urls), answers[seed.url])
-            seed.trouble = str(answers[seed.url])
-            return
-        seed.trouble = seed.since = None
-        if best.ready or seed.cluster is None:
-            seed.cluster = best.cluster
-            seed.nodes.answered(best.teller, None, ",".join(best.urls))
+
+async def _listing_for(
+    session: aiohttp.ClientSession, seed: _Seed, answers: dict[str, _Listing | str]
+) -> _Listing | str:
+    """Returns the best listing of the seed's cluster, or the reason why there is none.
+
+    `answers` is shared by a round, so that a healthy cluster gets only one request.
+    """
+    listings = [each for each in answers.values() if isinstance(each, _Listing)]
+    best = next((each for each in listings if each.ready and seed.url in each.urls), None)
+    for url in seed.nodes.urls:
+        if best is not None and best.ready:
+            break
+        if url not in answers:
+            answers[url] = await _ask(session, url)
+        if isinstance(answer := answers[url], _Listing) and seed.accepts(answer):
+            best = answer
+    return answers[seed.url] if best is None else best
 
 
 async def _ask(session: aiohttp.ClientSession, url: str) -> _Listing | str:

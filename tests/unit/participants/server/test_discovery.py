@@ -1,6 +1,6 @@
 """A running participant learns its cluster's nodes, and the doctor reports one that reaches none."""
 
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from functools import partial
 
 import apsw
@@ -14,8 +14,10 @@ from outlast.cluster.doctor.findings import Report
 from outlast.coordinator.protocol.messages import Prepare, Prepared
 from outlast.participants.events import relay
 from outlast.participants.server.discovery import Discovery
+from outlast.participants.settings import ServerSettings
 from outlast.participants.sqlite import SqliteManager
 from tests.support.logs import Replicas
+from tests.support.names import closed
 from tests.support.nodes import configs, running
 from tests.support.relay_world import Listener, serve
 from tests.support.waiting import eventually
@@ -128,6 +130,32 @@ async def test_lists_are_trusted_as_by_clients_and_removed_nodes_drop_out():
             await shows(participant, discovered=second.urls)
             second.cluster, third.urls = "another", [third.address]
             await shows(participant, discovered=[third.address], cluster="shop")
+
+
+@asynccontextmanager
+async def discovering(*urls):
+    discovery = Discovery(ServerSettings(coordinators=urls, **OFTEN), lambda _: None)
+    discovery.start()
+    try:
+        yield discovery
+    finally:
+        await discovery.stop()
+
+
+async def test_a_first_node_that_is_down_from_the_start_learns_its_peers_from_another():
+    with closed("127.0.0.1") as port:
+        async with FakeNode() as second:
+            second.urls = [f"http://127.0.0.1:{port}", second.address]
+            async with discovering(*second.urls) as discovery:
+                await eventually(lambda: discovery.peers_of_first() == (second.address,))
+
+
+async def test_nodes_behind_a_proxy_are_peers_if_their_cluster_has_the_same_name():
+    async with FakeNode() as first, FakeNode() as foreign, FakeNode() as second:
+        foreign.cluster = "another"
+        async with discovering(first.address, foreign.address, second.address) as discovery:
+            await eventually(lambda: all(each["cluster"] for each in discovery.status()))
+            assert discovery.peers_of_first() == (second.address,)
 
 
 async def test_the_doctor_advises_a_restart_if_no_known_node_answers():

@@ -1,0 +1,76 @@
+"""Finds the nodes of the cluster that delivers a service's events, which is the cluster of its first coordinator.
+
+The other coordinators may belong to other clusters. Those have other subscribers and do not know the idempotency keys
+of events in flight, so a URL is never used merely because it responds.
+"""
+
+import asyncio
+import socket
+from collections.abc import Collection, Sequence
+from typing import Final
+from urllib.parse import urlsplit
+
+from outlast.coordinator.client import Client, ClientError
+from outlast.coordinator.client.results import Cluster
+
+from ..manager import Unavailable
+from ..settings import ServerSettings
+
+_PATIENCE_S: Final = 1.0
+
+
+async def nodes_of_first_cluster(settings: ServerSettings, discovered: Sequence[str]) -> list[str]:
+    """Returns the configured and `discovered` URLs that belong to the first one's cluster. Raises `Unavailable`."""
+    first = settings.coordinators[0]
+    known = dict.fromkeys((*settings.coordinators, *discovered))
+    others: set[str] = set()
+    for url in known:
+        if (found := await _describe(url, settings)) is None:
+            continue
+        listed = {node.url for node in found.nodes}
+        if url == first or url in discovered or await _is_among(first, listed):
+            break
+        others.add(found.cluster)
+    else:
+        message = f"no node of the cluster of {first} answers"
+        if others:
+            message += f", and that URL is not among the nodes of {' or '.join(sorted(others))}"
+        raise Unavailable(
+            f"{message}; events use only the cluster of the first URL. Start that node, or restart this service with "
+            "the URL of a running node first"
+        )
+    # A node may be configured under another URL than the one that its cluster lists, for example behind a proxy.
+    unlisted = [each for each in known if each not in (first, url, *listed)]
+    answers = await asyncio.gather(*(_describe(each, settings) for each in unlisted))
+    aliases = [each for each, its in zip(unlisted, answers, strict=True) if its and its.cluster == found.cluster]
+    return [each for each in known if each in (first, url, *listed, *aliases)]
+
+
+async def _describe(url: str, settings: ServerSettings) -> Cluster | None:
+    """Returns the cluster as the node at `url` describes it, or None if it does not."""
+    token, ca = settings.coordinator_token, settings.coordinator_ca
+    async with Client([url], token=token, ca=ca, patience_s=_PATIENCE_S) as client:
+        try:
+            return await client.cluster()
+        except ClientError:
+            return None
+
+
+async def _is_among(url: str, listed: Collection[str]) -> bool:
+    """Whether `url` is listed, possibly under another name of its host, such as 127.0.0.1 for localhost."""
+    if url in listed:
+        return True
+    own, *theirs = await asyncio.gather(*map(_addresses, (url, *listed)))
+    return any(own & each for each in theirs)
+
+
+async def _addresses(url: str) -> set[tuple[object, ...]]:
+    """The IP addresses of `url`, each with its port and path. Empty if its host cannot be resolved."""
+    parts = urlsplit(url)
+    port = parts.port or (443 if parts.scheme == "https" else 80)
+    try:
+        async with asyncio.timeout(_PATIENCE_S):
+            found = await asyncio.get_running_loop().getaddrinfo(parts.hostname, port, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):  # includes the timeout
+        return set()
+    return {(*address[:2], parts.path) for *_, address in found}
