@@ -153,6 +153,7 @@ PARTICIPANTS: Final[Shape] = {
             "failing?": _count,
             "trouble": note,
             "down_since?": _word,
+            "topics?": [printable],
         }
     ]
 }

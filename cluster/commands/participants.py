@@ -4,6 +4,7 @@ import argparse
 from typing import Any, Final
 from urllib.parse import quote
 
+from outlast.coordinator.telemetry.printing import say
 from outlast.participants.cli.argument_types import a_text
 
 from ..http_client import Caller
@@ -81,7 +82,25 @@ async def _move(arguments: argparse.Namespace, caller: Caller) -> int:
     body = {"url": arguments.at, "batch": its["batch"], "topics": its.get("topics", [])}
     if "operations" in its:
         body["operations"] = its["operations"]
-    return await _put(arguments, caller, body)
+    twins = await _subscribers_at(caller, arguments.at, its) if body["topics"] and its.get("owed") else []
+    status = await _put(arguments, caller, body)
+    for twin in twins:
+        say(
+            f"{twin} has the same URL and shares topics with {arguments.name}, for which messages were waiting. The "
+            "server now receives those too: check its data for events that it has handled under both names",
+            on_stderr=True,
+        )
+    return status
+
+
+async def _subscribers_at(caller: Caller, url: str, moving: dict[str, Any]) -> list[str]:
+    """The names at `url` that have been getting their own deliveries of the events for `moving`."""
+    answer = await caller.anywhere("GET", "/v1/participants", within_s=_PATIENCE_S)
+    return [
+        each["name"]
+        for each in checked(answer, PARTICIPANTS, "a list of participants")["participants"]
+        if each["url"] == url.rstrip("/") != moving["url"] and set(each.get("topics", ())) & set(moving["topics"])
+    ]
 
 
 async def _put(arguments: argparse.Namespace, caller: Caller, body: dict[str, Any]) -> int:

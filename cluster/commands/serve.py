@@ -19,9 +19,9 @@ from outlast.coordinator.telemetry.tracing import set_up_tracing
 from outlast.participants.cli.argument_types import a_host, a_path, a_port, add_exception_messages
 
 from ..http_client import ApiResponse, Caller, Unreachable, Unverified
-from ..local.moved_participant import tell_of_move
+from ..local.moved_participant import tell_of_move, tell_of_rename
 from ..local.process import ProcessTrouble
-from ..response_checks import NODE, fits, former_url
+from ..response_checks import NODE, PARTICIPANTS, fits, former_url
 from .nodes import Usage, node_urls
 from .options import add_rejoin, add_verb, keep_name, show_examples
 from .terminal import FAILED, OK, USAGE, complain
@@ -176,7 +176,8 @@ def participant_arguments(command: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="URL",
-        help="register the participant with the cluster of the node at this URL; repeat for each cluster",
+        help="register the participant with the cluster of the node at this URL. Repeat for more nodes of that "
+        "cluster, in case one is down, or for other clusters; events go through the first URL's cluster",
     )
     command.add_argument("--name", help="the name to register under; also required for events")
     for option, text in (
@@ -339,6 +340,10 @@ async def _register(
         its = [node for node, says in looked.items() if says["cluster"] == cluster]
         # Unresponsive nodes come last. They are needed if all the others exit before there is a leader.
         its += [node for node in arguments.register if node not in looked]
+        if topics:
+            before = await _ask(its, "GET", "/v1/participants", None, token=token, ca=arguments.ca, stop=stop)
+            if fits(before.body, PARTICIPANTS):
+                tell_of_rename(arguments.name, url, topics, before.body["participants"])
         listing = body | {"operations": list(operations)} if operations else body
         answer = await _ask(its, "PUT", path, listing, token=token, ca=arguments.ca, stop=stop)
         if operations and answer.code == "unknown_field":  # older nodes do not know the field

@@ -421,9 +421,25 @@ def _participants(facts: ClusterFacts, limit_s: float) -> Iterable[Finding]:
                 f"the leader cannot reach it at {each['url']}: {each['trouble']}; "
                 f"{each['owed']} messages are waiting for it"
             ),
-            todo=f"{remedy}; the waiting messages are then sent immediately",
+            todo=f"{remedy}; the waiting messages are then sent immediately{_rename_caution(each, facts)}",
             since=since,
         )
+
+
+def _rename_caution(down: dict[str, Any], facts: ClusterFacts) -> str:
+    """A caution against moving a subscriber to a server that has already handled its events under another name."""
+    topics = set(down.get("topics", ()))
+    names = [
+        each["name"]
+        for each in facts.participants or ()
+        if topics and each["reachable"] and each["url"] != down["url"] and topics.issubset(each.get("topics", ()))
+    ]
+    if not names:
+        return ""
+    return (
+        f". But if {down['name']} was renamed to {' or '.join(names)}, the service would then handle events twice: "
+        "see how to rename a subscriber in `outlast help EVENTS`"
+    )
 
 
 def in_flight(txn: Mapping[str, Any], now: float) -> InFlight:

@@ -389,6 +389,14 @@ def test_a_down_participant_is_critical_once_messages_have_waited_long():
         assert (found.code, found.severity) == ("participant_down", severity)
 
 
+@pytest.mark.parametrize(("topics", "is_cautioned"), [(["placed"], True), (["paid"], False)])
+def test_the_advice_to_move_a_subscriber_warns_if_it_may_have_been_renamed(topics, is_cautioned):
+    old = {"name": "stock", "url": "http://s", "reachable": False, "trouble": "down", "owed": 1, "topics": ["placed"]}
+    new = {"name": "depot", "url": "http://d", "reachable": True, "trouble": None, "owed": 0, "topics": topics}
+    (found,) = judged(facts_of(says("n1"), participants=[old, new])).findings
+    assert ("if stock was renamed to depot" in found.todo) == is_cautioned
+
+
 @pytest.mark.parametrize(
     ("cause", "what", "todo"),
     [
