@@ -6,29 +6,36 @@ of events in flight, so a URL is never used merely because it responds.
 
 import asyncio
 import socket
-from collections.abc import Collection, Sequence
-from typing import Final
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from outlast.coordinator.client import Client, ClientError
-from outlast.coordinator.client.results import Cluster
-
 from ..manager import Unavailable
-from ..settings import ServerSettings
 
-_PATIENCE_S: Final = 1.0
+_RESOLVE_WITHIN_S: Final = 5.0
 
 
-async def nodes_of_first_cluster(settings: ServerSettings, discovered: Sequence[str]) -> list[str]:
-    """Returns the configured and `discovered` URLs that belong to the first one's cluster. Raises `Unavailable`."""
-    first = settings.coordinators[0]
-    known = dict.fromkeys((*settings.coordinators, *discovered))
+class Listing(NamedTuple):
+    """The name of a node's cluster, and the URLs of that cluster's nodes."""
+
+    cluster: str
+    urls: Collection[str]
+
+
+async def nodes_of_first_cluster(
+    configured: Sequence[str], discovered: Sequence[str], ask: Callable[[str], Awaitable[Listing | None]]
+) -> list[str]:
+    """Returns the `configured` and `discovered` URLs that belong to the first one's cluster. Raises `Unavailable`.
+
+    ask: returns the listing of the node at a URL, or None if it gives none.
+    """
+    first = configured[0]
+    known = dict.fromkeys((*configured, *discovered))
     others: set[str] = set()
     for url in known:
-        if (found := await _describe(url, settings)) is None:
+        if (found := await ask(url)) is None:
             continue
-        listed = {node.url for node in found.nodes}
-        if url == first or url in discovered or await _is_among(first, listed):
+        if url == first or url in discovered or await _is_among(first, found.urls):
             break
         others.add(found.cluster)
     else:
@@ -40,20 +47,10 @@ async def nodes_of_first_cluster(settings: ServerSettings, discovered: Sequence[
             "the URL of a running node first"
         )
     # A node may be configured under another URL than the one that its cluster lists, for example behind a proxy.
-    unlisted = [each for each in known if each not in (first, url, *listed)]
-    answers = await asyncio.gather(*(_describe(each, settings) for each in unlisted))
+    unlisted = [each for each in known if each not in (first, url, *found.urls)]
+    answers = await asyncio.gather(*map(ask, unlisted))
     aliases = [each for each, its in zip(unlisted, answers, strict=True) if its and its.cluster == found.cluster]
-    return [each for each in known if each in (first, url, *listed, *aliases)]
-
-
-async def _describe(url: str, settings: ServerSettings) -> Cluster | None:
-    """Returns the cluster as the node at `url` describes it, or None if it does not."""
-    token, ca = settings.coordinator_token, settings.coordinator_ca
-    async with Client([url], token=token, ca=ca, patience_s=_PATIENCE_S) as client:
-        try:
-            return await client.cluster()
-        except ClientError:
-            return None
+    return [each for each in known if each in (first, url, *found.urls, *aliases)]
 
 
 async def _is_among(url: str, listed: Collection[str]) -> bool:
@@ -69,7 +66,7 @@ async def _addresses(url: str) -> set[tuple[object, ...]]:
     parts = urlsplit(url)
     port = parts.port or (443 if parts.scheme == "https" else 80)
     try:
-        async with asyncio.timeout(_PATIENCE_S):
+        async with asyncio.timeout(_RESOLVE_WITHIN_S):
             found = await asyncio.get_running_loop().getaddrinfo(parts.hostname, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):  # includes the timeout
         return set()

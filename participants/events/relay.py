@@ -37,7 +37,7 @@ from ..settings import ServerSettings
 from .absences import Absences
 from .batches import BATCH_WITHIN_S, BatchSize, batch_payload
 from .event import DELIVERED, is_key
-from .first_cluster import nodes_of_first_cluster
+from .first_cluster import Listing, nodes_of_first_cluster
 from .outbox import Census, Count, Outbox, Waiting
 from .payload import payload_of
 
@@ -352,9 +352,18 @@ class Relay:
     async def _connected(self, discovered: Sequence[str]) -> Client:
         """Returns a client of the first coordinator's cluster. Only one is used: idempotency keys are per cluster."""
         settings = self._settings
-        nodes = await nodes_of_first_cluster(settings, discovered)
+        nodes = await nodes_of_first_cluster(settings.coordinators, discovered, self._listing_at)
         client = Client(nodes, token=settings.coordinator_token, ca=settings.coordinator_ca)
         return await client.__aenter__()
+
+    async def _listing_at(self, url: str) -> Listing | None:
+        token, ca = self._settings.coordinator_token, self._settings.coordinator_ca
+        async with Client([url], token=token, ca=ca, patience_s=_AGAIN_S) as client:
+            try:
+                found = await client.cluster()
+            except ClientError:
+                return None
+        return Listing(found.cluster, {node.url for node in found.nodes})
 
     async def _move(self) -> None:
         """Moves due events from the outbox to the delivery table."""

@@ -2,64 +2,38 @@
 
 import pytest
 
-from outlast.coordinator.client import Client
-from outlast.participants.events import first_cluster
-from outlast.participants.events.first_cluster import nodes_of_first_cluster
+from outlast.participants.events.first_cluster import Listing, nodes_of_first_cluster
 from outlast.participants.manager import Unavailable
-from outlast.participants.settings import ServerSettings
-from tests.support.logs import Replicas
-from tests.support.names import closed
-from tests.support.nodes import configs, running
+from tests.support.names import leading
+
+URLS = [f"http://127.0.0.{number}:7001" for number in (1, 2, 3)]
+ALIASES = [f"http://n{number}.test:7001" for number in (1, 2, 3)]
+SHOP = Listing("shop", URLS)
+FOREIGN = "http://127.0.0.9:7001"
 
 
-def alias(url):
-    return url.replace("127.0.0.1", "localhost")
+async def found(configured, running):
+    async def ask(url):
+        return Listing("another", [FOREIGN]) if url == FOREIGN else SHOP if url in running else None
+
+    return await nodes_of_first_cluster(configured, (), ask)
 
 
-@pytest.fixture
-def down(monkeypatch):
-    """The URLs that refuse connections. Clients give up on those quickly, and wait long for all others."""
-    urls = set()
-
-    def client(given, *, patience_s, **more):
-        return Client(given, patience_s=0.01 if given[0] in urls else patience_s, **more)
-
-    monkeypatch.setattr(first_cluster, "Client", client)
-    monkeypatch.setattr(first_cluster, "_PATIENCE_S", 30.0)
-    return urls
+async def test_the_first_node_may_be_down_at_startup():
+    assert await found([URLS[0], FOREIGN, *URLS[1:]], running=URLS[1:]) == URLS
 
 
-@pytest.fixture
-async def urls(down):
-    """The nodes of a cluster, of which the first is down."""
-    names = ("n1", "n2", "n3")
-    replicas, (first, second, third) = Replicas(names), configs(names)
-    with closed("127.0.0.1", int(first.me.url.rpartition(":")[2])):
-        down.update((first.me.url, alias(first.me.url)))
-        async with running(second, replicas.logs["n2"], ready=False), running(third, replicas.logs["n3"], ready=False):
-            yield [each.me.url for each in (first, second, third)]
+async def test_the_first_node_may_be_down_and_configured_under_another_host_name(monkeypatch):
+    leading({"n1.test": ["127.0.0.1"]}, monkeypatch)
+    assert await found(ALIASES, running=ALIASES[1:]) == ALIASES
 
 
-async def found(*coordinators):
-    return await nodes_of_first_cluster(ServerSettings(coordinators=coordinators), ())
+async def test_nodes_under_other_host_names_are_kept_for_failover_but_other_clusters_are_not():
+    assert await found([*ALIASES, FOREIGN], running=ALIASES) == ALIASES
 
 
-async def test_the_first_node_may_be_down_at_startup(urls):
-    assert await found(*urls) == urls
-
-
-async def test_the_first_node_may_be_down_and_configured_under_another_host_name(urls):
-    aliases = [alias(url) for url in urls]
-    assert await found(*aliases) == aliases
-
-
-async def test_nodes_under_other_host_names_are_kept_for_failover(urls):
-    aliases = [alias(url) for url in urls[1:]]
-    assert await found(*aliases) == aliases
-
-
-async def test_a_cluster_that_does_not_list_the_first_url_is_not_used(urls, down):
-    with closed("127.0.0.1") as port:
-        down.add(first := f"http://127.0.0.1:{port}")
-        with pytest.raises(Unavailable, match="that URL is not among the nodes of test"):
-            await found(first, urls[1])
+@pytest.mark.parametrize("first", ["http://127.0.0.1:7002", "http://127.0.0.4:7001", "http://gone.test:7001"])
+async def test_a_cluster_that_does_not_list_the_first_url_is_not_used(first, monkeypatch):
+    leading({"gone.test": []}, monkeypatch)
+    with pytest.raises(Unavailable, match="that URL is not among the nodes of shop"):
+        await found([first, *URLS], running=URLS)
