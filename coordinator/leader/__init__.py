@@ -26,7 +26,7 @@ moment.
 
     delivery/       sends messages to participants until each is answered
     stamps          the epoch and floor that accompany each message
-    floors          computes the gid below which a participant may drop its records
+    floor           computes the gid below which participants may drop their records
     open_sagas      tells participants which sagas are still open
 
     housekeeping    periodic work, such as expiring old transactions

@@ -18,7 +18,7 @@ from outlast.cluster.replication.clock import Clock
 from ..ledger.ledger import Ledger
 from ..protocol.registry import SAGA
 from ..protocol.transaction import Transaction
-from .floors import Floors
+from .floor import Floor
 from .open_sagas import OpenSagas
 from .running import RunningTransactions
 from .timers import Timers
@@ -42,7 +42,7 @@ class Adoption:
     ledger: Ledger
     clock: Clock
     timers: Timers
-    floors: Floors
+    floor: Floor
     open_sagas: OpenSagas
     running: RunningTransactions
     adopt: Callable[[Transaction], None]
@@ -55,10 +55,8 @@ class Adoption:
                 sagas.append(number)
             else:
                 plain.append(number)
-                # All floors are set before any message is sent, because a floor must never fall.
-                self.floors.began(number, txn.branches)
-                if txn.active:
-                    self.floors.opened(number)
+                # The floor covers all transactions before any message is sent, because it must never fall.
+                self.floor.began(number)
         # The newest sagas come first: they are in progress, while the oldest are probably in long waits.
         self._some(iter(plain), reversed(sagas))
         return len(plain) + len(sagas)
@@ -84,8 +82,6 @@ class Adoption:
     def _take(self, numbers: Iterable[int]) -> None:
         for number in numbers:
             txn = self.ledger.unfinished.get(number)
-            if txn is None or not txn.active:
-                self.floors.closed(number)  # it may have been active a moment ago
             if txn is not None and txn.gid not in self.running:
                 try:
                     self.adopt(txn)

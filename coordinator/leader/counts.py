@@ -26,6 +26,7 @@ class Counts:
     """The counts for one scrape. Timestamps are milliseconds since 1970.
 
     looked_at: how many transactions were counted.
+    active: the application-managed transactions that have not requested their commit yet.
     in_doubt: by participant, the branches that are or may be prepared and have not acknowledged the decision.
     in_doubt_since: by participant, the start of the oldest transaction with such a branch.
     oldest_started: the start of the oldest transaction in flight.
@@ -36,6 +37,7 @@ class Counts:
 
     participants: Mapping[str, ParticipantStatus]
     looked_at: int = 0
+    active: int = 0
     in_doubt: Counter[str] = field(default_factory=Counter)
     in_doubt_since: dict[str, int] = field(default_factory=dict)
     oldest_started: int | None = None
@@ -67,6 +69,8 @@ class Counts:
             self.heuristics[heuristic] += 1
         if txn.protocol == SAGA:
             return  # a saga is never prepared, and may be days old
+        if txn.active:
+            self.active += 1
         if self.oldest_started is None or txn.started_at < self.oldest_started:
             self.oldest_started = txn.started_at
         for participant in in_doubt(txn, tally):

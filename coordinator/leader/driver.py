@@ -67,7 +67,7 @@ from .cluster_level import ClusterLevel
 from .counts import Counts
 from .delivery.delivery import Delivery
 from .delivery.queues import Key, ParticipantStatus, Stuck
-from .floors import Floors
+from .floor import Floor
 from .group_commit import GroupCommit, QueuedEntry
 from .housekeeping import Housekeeper
 from .leader_time import LeaderTime
@@ -112,7 +112,7 @@ class Driver:
         clock: Clock,
         metrics: Metrics,
         delivery: Callable[
-            [Callable[[str], Stamp], Callable[[list[Answer]], None], Callable[[], Awaitable[None]]], Delivery
+            [Callable[[], Stamp], Callable[[list[Answer]], None], Callable[[], Awaitable[None]]], Delivery
         ],
     ) -> None:
         self._config = config
@@ -123,7 +123,6 @@ class Driver:
         self._metrics = metrics
         metrics.in_flight.set_function(lambda: len(self._running) - self.sagas)
         metrics.sagas.set_function(lambda: self.sagas)
-        metrics.active.set_function(lambda: self._floors.active)
         metrics.retained_bytes.set_function(lambda: self.retained_bytes)
         metrics.retained_ratio.set_function(self.retained_ratio)
         self._time = LeaderTime(clock)
@@ -135,9 +134,9 @@ class Driver:
             on_command=metrics.command_entries.observe,
             on_unanswered=self._unanswered,
         )
-        self._floors = Floors(ledger)
-        self.stamps = Stamps(config, ledger, self._floors)
-        self.delivery = delivery(self.stamps.of, self.heard, self.group_commit.room)
+        self._floor = Floor(ledger)
+        self.stamps = Stamps(config, ledger, self._floor)
+        self.delivery = delivery(self.stamps.current, self.heard, self.group_commit.room)
         self.after_restore = AfterRestore(config, ledger)
         self.waiters = Waiters(ledger)
         self._timers = Timers()
@@ -162,7 +161,7 @@ class Driver:
             ledger=ledger,
             clock=clock,
             timers=self._timers,
-            floors=self._floors,
+            floor=self._floor,
             open_sagas=self._open_sagas,
             running=self._running,
             adopt=self._adopt,
@@ -396,7 +395,7 @@ class Driver:
         self.after_restore.clear()
         self._housekeeper.step_down()
         self.sequences.step_down()
-        self._floors.clear()
+        self._floor.clear()
         self.stamps.take_over(0)
         self._open_sagas.clear()
 
@@ -451,7 +450,6 @@ class Driver:
                     )
                     self._advanced(txn, entry)
                 case Unregistered():
-                    self._floors.forget(entry.name)
                     self._open_sagas.forget(entry.name)
                     self.delivery.forget(entry.name)
                 case _:
@@ -476,7 +474,6 @@ class Driver:
         running = self._running.get(gid)
         if running is not None:
             self._leave(running)
-            self._floors.closed(self._number(running.txn))
             # It may have been released, and sent to its participants.
             self.after_restore.drop(gid)
             self.performer.drop(running)
@@ -500,15 +497,15 @@ class Driver:
         running, is_saga = self._running.get(txn.gid), txn.protocol == SAGA
         if running is None:
             if txn.ended_at is None:
-                names = self._open_sagas.opened if is_saga else self._floors.began
-                names(self._number(txn), txn.branches)
+                if is_saga:
+                    self._open_sagas.opened(self._number(txn), txn.branches)
+                else:
+                    self._floor.began(self._number(txn))
                 self._adopt(txn, first=type(entry) is Begun)
             return
         if running.sealed is None or type(entry) is not Sealed:
             running.proposed = None  # otherwise the decision, if it was proposed, follows its seal in the log
         before, running.txn, running.sealed = running.txn, txn, None
-        if before.active:
-            self._active_advanced(before, txn)
         if before.decision is None and txn.decision is not None:
             self._decided(running)
         if is_saga:
@@ -543,13 +540,6 @@ class Driver:
         if running.txn.protocol == SAGA:
             self._open_sagas.ended(self._number(running.txn), running.txn.branches)
 
-    def _active_advanced(self, before: Transaction, txn: Transaction) -> None:
-        number = self._number(txn)
-        self._floors.name(number, txn.branches[len(before.branches) :])
-        if not txn.active:
-            self._floors.closed(number)
-            self.stamps.renew()
-
     def _number(self, txn: Transaction) -> int:
         number = Gid.number_in(self._config.cluster, txn.gid)
         assert number is not None, "an applied transaction has a gid of this cluster"
@@ -568,8 +558,6 @@ class Driver:
         running = self._running.enter(txn)
         if txn.decision is None:
             self._metrics.begun += 1
-        if txn.active:
-            self._floors.opened(self._number(txn))
         if self.after_restore.holds(txn):
             return
         self.performer.perform(running, first=first)

@@ -58,7 +58,7 @@ class Metrics:
         self.in_flight = gauge(
             "outlast_transactions_in_flight", "Unfinished transactions that this leader drives, excluding sagas"
         )
-        self.active = gauge(
+        self._active = gauge(
             "outlast_transactions_active",
             "Application-managed transactions that have not requested their commit yet (leader only)",
         )
@@ -143,6 +143,7 @@ class Metrics:
             gauge.clear()
         self._heuristics.clear()
         if counts is None:
+            self._active.set(0)
             self._oldest_s.set(0)
             return
 
@@ -160,6 +161,7 @@ class Metrics:
             self.sent_away.labels(name)  # export a 0, or Prometheus would miss the first increase
         for kind in Heuristic:
             self._heuristics.labels(kind.value).set(counts.heuristics[kind])
+        self._active.set(counts.active)
         self._oldest_s.set(age_s(counts.oldest_started))
 
     def render(self) -> Iterator[bytes]:

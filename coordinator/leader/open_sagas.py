@@ -1,6 +1,6 @@
 """Tells participants which sagas are open, so that they can drop their records of all other sagas.
 
-The floors of two-phase commit ignore sagas, which may stay open for days. Instead, participants periodically receive a
+The floor of two-phase commit ignores sagas, which may stay open for days. Instead, participants periodically receive a
 list with a floor of its own: every saga below that floor has ended, unless it is in the list. A saga that one list
 omits has ended for good, so lists may safely be delayed or lost.
 

@@ -3,17 +3,17 @@
 from ..config import NodeConfig
 from ..ledger.ledger import Ledger
 from ..protocol.messages import Gid, Stamp
-from .floors import Floors
+from .floor import Floor
 
 
 class Stamps:
-    """The leader's stamps, cached per participant until a floor may have risen."""
+    """The leader's stamp, which is cached until the floor may have risen."""
 
-    def __init__(self, config: NodeConfig, ledger: Ledger, floors: Floors) -> None:
-        self._cluster, self._ledger, self._floors = config.cluster, ledger, floors
+    def __init__(self, config: NodeConfig, ledger: Ledger, floor: Floor) -> None:
+        self._cluster, self._ledger, self._floor = config.cluster, ledger, floor
         self._coordinators = tuple(peer.url for peer in config.nodes)
         self._epoch = 0
-        self._made: dict[str, Stamp] = {}
+        self._made: Stamp | None = None
 
     def take_over(self, epoch: int) -> None:
         """Start a new epoch; 0 means that this node is no longer the leader."""
@@ -21,18 +21,17 @@ class Stamps:
         self.renew()
 
     def renew(self) -> None:
-        """Clear the cache, because a floor may have risen."""
-        self._made.clear()
+        """Clear the cache, because the floor may have risen."""
+        self._made = None
 
-    def of(self, participant: str) -> Stamp:
-        """The stamp of messages to `participant`."""
-        stamp = self._made.get(participant)
-        if stamp is not None:
-            return stamp
-        number = self._floors.floor(participant)
+    def current(self) -> Stamp:
+        """The stamp of messages that are sent now."""
+        if self._made is not None:
+            return self._made
+        number = self._floor.number()
         if number is None or self._ledger.lost is not None:
             # After a restore, records below the floor may be the only trace of a commit.
             return Stamp(epoch=self._epoch, coordinators=self._coordinators)
         floor = str(Gid.of_number(self._cluster, number))
-        stamp = self._made[participant] = Stamp(epoch=self._epoch, floor=floor, coordinators=self._coordinators)
-        return stamp
+        self._made = Stamp(epoch=self._epoch, floor=floor, coordinators=self._coordinators)
+        return self._made

@@ -80,8 +80,8 @@ class Stamp(Record, frozen=True):
 
     epoch: the sending leader's epoch. A participant fences off prepares from an epoch older than the newest it has
         seen.
-    floor: the oldest gid that is unfinished at this participant, or undecided anywhere. The coordinator never asks
-        about older gids again, so the participant refuses their prepares and may drop their records.
+    floor: the gid of the oldest unfinished two-phase commit. The coordinator never asks about older gids again, so the
+        participant refuses their prepares and may drop their records.
     deadline_ms: the time left until the coordinator aborts; prepares only.
     coordinators: URLs at which to ask for the outcome; prepares only. A hint that never overrides configuration.
     traceparent, tracestate: the W3C Trace Context of the client's request.

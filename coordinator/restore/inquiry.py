@@ -309,7 +309,7 @@ class Inquiry:
 
         An application may have begun a transaction in the range, and prepare one of its branches only now. Its outcome
         could not be determined later, so every participant must refuse the prepare. Participants do so for gids below
-        the floor, which is therefore raised as far as the messages still owed to each participant allow.
+        the floor, which is therefore raised up to the oldest unfinished transaction (see `leader.floor`).
 
         The message is an abort of a gid that was never issued. The participant acknowledges it and stores the epoch and
         the floor. It also stores a tombstone, if an older transaction keeps the floor from rising above that gid.
@@ -319,15 +319,11 @@ class Inquiry:
         """
         # The range ends with the base of the new epochs, and no leader has that epoch itself.
         nothing = str(Gid(self._ledger.cluster, Gid.of_number(self._ledger.cluster, lost.high).epoch, 0))
-
-        owed: dict[str, int] = {}
-        for number, txn in self._unfinished(lost):  # the oldest first
-            for branch in txn.branches:
-                owed.setdefault(branch.participant, number)
+        oldest = min((number for number, _ in self._unfinished(lost)), default=lost.high + 1)
+        floor = Gid.of_number(self._ledger.cluster, oldest)
+        body = {"gid": nothing, "branch": "none", "epoch": self._ledger.epoch, "floor": str(floor)}
 
         async def tell(participant: Participant) -> bool:
-            floor = Gid.of_number(self._ledger.cluster, min(lost.high + 1, owed.get(participant.name, lost.high + 1)))
-            body = {"gid": nothing, "branch": "none", "epoch": self._ledger.epoch, "floor": str(floor)}
             try:
                 await self.questions.tell(participant, "/abort", body)
             except NoAnswer as error:

@@ -127,15 +127,9 @@ _NOT_ENLISTED = -1
 _RECORDED = (None, VoteKind.PREPARED, VoteKind.READ_ONLY, VoteKind.REFUSED)
 
 
-def told_floor(ledger: Ledger, name: str) -> int | None:
-    """As the driver has it: no floor while nothing names the participant; and what is active may yet come to."""
-    naming = [
-        number
-        for number, txn in ledger.unfinished.items()
-        if any(branch.participant == name for branch in txn.branches)
-    ]
-    active = [number for number, txn in ledger.unfinished.items() if txn.active]
-    return min([*naming, *active]) if naming else None
+def told_floor(ledger: Ledger, _name: str) -> int | None:
+    """The driver's floor: the oldest unfinished transaction, whichever participants it involves."""
+    return min(ledger.unfinished, default=None)
 
 
 @dataclass(frozen=True)

@@ -206,13 +206,15 @@ class TrustsADeferredSeal(Driver):
         return is_asked
 
 
-class NothingHoldsFloors(Driver):
-    """Floors rise above the undecided transactions of other participants."""
+class OnlyUndecidedHoldTheFloor(Driver):
+    """The floor rises above transactions whose decision has not been acknowledged."""
 
     def __init__(self, **named: Any) -> None:
         super().__init__(**named)
-        floors: Any = self._floors
-        floors.began = floors.name
+        floor: Any = self._floor
+        floor.number = lambda: min(
+            (number for number, txn in self._ledger.unfinished.items() if txn.decision is None), default=None
+        )
 
 
 class WaitsForNobody(Driver):
@@ -503,8 +505,8 @@ VARIANTS: Mapping[str, Variant] = {
     "a deferred seal is taken for the votes": Variant(
         first=4, naming=True, classes=Classes(node=_node(_driver_type=TrustsADeferredSeal)), caught_by=("atomicity",)
     ),
-    "floors rise above undecided transactions": Variant(
-        classes=Classes(node=_node(_driver_type=NothingHoldsFloors)), caught_by=("floors",)
+    "the floor rises above decided transactions": Variant(
+        classes=Classes(node=_node(_driver_type=OnlyUndecidedHoldTheFloor)), caught_by=("floors",)
     ),
     "a leader waits for no upgrade": Variant(
         first=8, classes=Classes(node=_node(_driver_type=WaitsForNobody)), caught_by=("levels",)

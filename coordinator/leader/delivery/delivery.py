@@ -89,7 +89,7 @@ The pause doubles each time up to `backoff_min_s`, which is the pause for all ot
 class Delivery:
     """Delivers messages to participants.
 
-    stamp: returns the stamp for a participant, each time messages are sent to it.
+    stamp: returns the current stamp, each time messages are sent.
     on_answers: receives the answers.
     room: waits until the log has capacity for the entries that result from many step answers. Thousands may arrive when
         a participant comes back.
@@ -101,7 +101,7 @@ class Delivery:
         clock: Clock,
         limits: Limits,
         timing: Timing,
-        stamp: Callable[[str], Stamp],
+        stamp: Callable[[], Stamp],
         on_answers: Callable[[list[Answer]], None],
         room: Callable[[], Awaitable[None]] | None = None,
         token_for: Callable[[str], str | None] = lambda _name: None,
@@ -424,7 +424,7 @@ class Delivery:
         The message is kept until its transaction is decided, to explain the missing vote. The warning matters to the
         operator if this node has not in fact been deposed.
         """
-        name, own = channel.participant.name, self._stamp(channel.participant.name).epoch
+        name, own = channel.participant.name, self._stamp().epoch
         channel.holding.discard(queued.key)
         channel.counted.pop(queued.key, None)
         queued.trouble = f"it has heard from epoch {epoch} of a cluster with this name, but this node is at epoch {own}"

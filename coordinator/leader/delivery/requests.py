@@ -70,7 +70,7 @@ class ParticipantRequests:
     limits: Limits
     connections: Connections
     large_work: LargeWork
-    stamp: Callable[[str], Stamp]
+    stamp: Callable[[], Stamp]
     token_for: Callable[[str], str | None]
     traces: Traces = field(default_factory=Traces)
     exceptions: ReportedExceptions = field(default_factory=ReportedExceptions)
@@ -82,7 +82,7 @@ class ParticipantRequests:
         """
         size = sum([queued.size for queued in batch])
         await self.large_work.wait(size)
-        stamp = self.stamp(participant.name)
+        stamp = self.stamp()
         most = self.limits.max_answer_bytes * len(batch)
         if type(batch[0].message) in OF_STEPS:
             stamp = Stamp(epoch=stamp.epoch)  # the floor applies only to two-phase commit

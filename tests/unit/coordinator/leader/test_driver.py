@@ -4,7 +4,6 @@ import asyncio
 import dataclasses
 import tracemalloc
 from collections.abc import AsyncIterator, Callable, Sequence
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -13,7 +12,7 @@ from outlast.cluster.replication.log import Leadership, NotProposed
 from outlast.coordinator.config import Limits, Timing
 from outlast.coordinator.errors import Gone, NotFound, NotKnownYet, NotLeader, OutcomeUnknown, Unprocessable
 from outlast.coordinator.leader.delivery.backoff import Backoff
-from outlast.coordinator.leader.floors import Floors
+from outlast.coordinator.leader.floor import Floor
 from outlast.coordinator.leader.group_commit import COMMANDS_UNDER_WAY, TURNS_FOR_COMPANY
 from outlast.coordinator.leader.housekeeping import Housekeeper
 from outlast.coordinator.leader.leader_time import LeaderTime
@@ -41,7 +40,7 @@ from outlast.coordinator.protocol.entries import (
 )
 from outlast.coordinator.protocol.messages import Gid, Prepare
 from outlast.coordinator.protocol.record import replace
-from outlast.coordinator.protocol.transaction import Branch, Decision, Transaction, VoteKind
+from outlast.coordinator.protocol.transaction import Decision, Transaction, VoteKind
 from outlast.coordinator.protocol.two_phase import TwoPhaseCommit
 from outlast.participants.server import Participant
 from tests.support.clocks import FakeClock
@@ -938,35 +937,19 @@ async def test_floors_only_rise_and_never_pass_an_unfinished_transaction(
         assert floors["a"] > Gid.parse(stuck[9]).number  # type: ignore[union-attr]
 
 
-async def test_an_unfinished_transaction_holds_the_floor_of_its_participants_only(
-    led: Led, scripted: ScriptedParticipant
+@pytest.mark.parametrize("call", ["prepare", "commit", "abort"])
+async def test_an_unfinished_transaction_holds_the_floor_of_every_participant(
+    led: Led, scripted: ScriptedParticipant, call: str
 ) -> None:
-    async with ScriptedParticipant(on("commit", saying({}))) as slow, ScriptedParticipant() as third:
-        await led.running.register("stock", scripted.url)
-        await led.running.register("slow", slow.url)
-        await led.running.register("third", third.url)
-        oldest = await led.begin("stock", "slow")
-        await eventually(lambda: led.ledger.get(oldest).decision is not None)
-        for _ in range(5):
-            assert (await led.running.submit("stock", "third", wait="ended")).json["state"] == "committed"
-        assert {heard.body["floor"] for heard in scripted.heard} == {oldest}
-        floors = [heard.body["floor"] for heard in third.heard]
-        assert oldest not in floors
-        assert floors[-1] == third.heard[-1].body["gid"]
-        slow.rule = honest
-        await eventually(lambda: led.ledger.get(oldest).ended_at is not None)
-        gid = (await led.running.submit("stock", wait="ended")).json["gid"]
-        assert scripted.heard[-1].body["floor"] == gid
-
-
-async def test_an_undecided_transaction_holds_the_floor_of_every_participant(
-    led: Led, scripted: ScriptedParticipant
-) -> None:
-    """If the two participants shared a database, a higher floor would make `slow` refuse its prepare as ended."""
-    async with ScriptedParticipant(on("prepare", saying({}))) as slow:
+    """If the two participants shared a database, `slow` would take a higher floor as the end of its transaction."""
+    async with ScriptedParticipant(on("commit", saying({})) if call == "commit" else saying({})) as slow:
         await led.running.register("stock", scripted.url)
         await led.running.register("slow", slow.url)
         oldest = await led.begin("slow", timeout_s=300)
+        if call == "abort":
+            await eventually(lambda: slow.calls(oldest))
+            expire(led.running, oldest)
+        await eventually(lambda: call in slow.calls(oldest))
         for _ in range(3):
             assert (await led.running.submit("stock", wait="ended")).json["state"] == "committed"
         assert {heard.body["floor"] for heard in scripted.heard} == {oldest}
@@ -976,23 +959,18 @@ async def test_an_undecided_transaction_holds_the_floor_of_every_participant(
         assert scripted.heard[-1].body["floor"] == gid
 
 
-@pytest.mark.parametrize("decision", [Decision.COMMIT, None], ids=["decided", "undecided"])
-def test_a_stuck_transaction_keeps_no_later_numbers_in_memory(decision: Decision | None) -> None:
+def test_a_stuck_transaction_keeps_no_later_numbers_in_memory() -> None:
     ledger = Ledger("test")
-    floors = Floors(ledger)
-    branch = Branch(name="b", participant="quick", payload=b"")
-    ledger.unfinished[0] = cast("Transaction", SimpleNamespace(decision=decision))
+    floor = Floor(ledger)
+    ledger.unfinished[0] = cast("Transaction", None)
     tracemalloc.start()
     try:
         for number in range(20_000):
-            floors.began(number, [branch])
+            floor.began(number)
         assert tracemalloc.get_traced_memory()[0] < 100_000
     finally:
         tracemalloc.stop()
-    assert floors.floor("quick") == 0
-    ledger.unfinished[20_000] = cast("Transaction", SimpleNamespace(decision=None))
-    floors.began(20_000, [Branch(name="b", participant="other", payload=b"")])
-    assert floors.floor("other") == (0 if decision is None else 20_000)
+    assert floor.number() == 0
 
 
 # ------------------------------------------------------------------------------------------------ forgetting
@@ -1434,7 +1412,7 @@ async def test_an_exception_in_one_transaction_does_not_affect_others_that_expir
 ) -> None:
     scripted.rule = on("prepare", hang)
     await led.running.register("stock", scripted.url)
-    first, *others = [await led.begin("stock") for _ in range(3)]
+    first, *others = [await led.begin("stock", timeout_s=300) for _ in range(3)]
     silences = led.driver.delivery.channels.silences
 
     def fails_on_the_first(txn: Any, tally: Any) -> Any:
@@ -1446,6 +1424,15 @@ async def test_an_exception_in_one_transaction_does_not_affect_others_that_expir
     expire(led.running, first, *others)  # one timer reports them all
     await eventually(lambda: all(led.ledger.get(gid).decision is Decision.ABORT for gid in others))
     assert f"unhandled exception while driving {first}" in caplog.text
+
+    # The stalled transaction holds the floor. The metrics show its age, and an operator can abort it.
+    await eventually(lambda: led.driver.in_flight == 1)
+    assert led.driver.stamps.current().floor == first
+    counts = await led.driver.counts()
+    assert counts is not None
+    assert counts.oldest_started == led.ledger.get(first).started_at
+    await led.requests.abort(first, "stalled", 30.0)
+    await eventually(lambda: led.driver.stamps.current().floor is None)
 
 
 async def test_an_exception_does_not_stop_housekeeping(

@@ -1,6 +1,5 @@
 """The lists of open sagas let participants drop the records of ended sagas, and never those of open ones."""
 
-from functools import partial
 from typing import Any
 
 import pytest
@@ -137,7 +136,7 @@ async def test_floors_of_two_phase_commit_ignore_sagas(scripted: ScriptedPartici
         await led.led()
         await led.running.register("shop", scripted.url)
         await begin(led, plan("w", WAIT, for_ms=10**8), plan("b", after="w"))
-        stamp = partial(led.driver.stamps.of, "shop")
+        stamp = led.driver.stamps.current
         assert stamp().floor is None
         scripted.rule = on("commit", hang)
         gid = await led.begin("shop")

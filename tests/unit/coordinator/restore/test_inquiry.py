@@ -308,6 +308,34 @@ async def test_participants_refuse_the_lost_range_after_it_is_closed(world):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("rounds_follow_at_once")
+async def test_closing_the_lost_range_raises_no_floor_above_an_unfinished_transaction(monkeypatch):
+    """Only b is owed the commit, but a may share b's records."""
+    world = World(NullManager(), NullManager())
+    handle = world.b.handle
+
+    async def cannot_commit(batch):
+        if any(type(envelope.message) is Commit for envelope in batch):
+            raise Unavailable("the commit is delayed")
+        return await handle(batch)
+
+    async def nothing_prepared():
+        return []  # as after a manual rollback
+
+    monkeypatch.setattr(world.b, "handle", cannot_commit)
+    monkeypatch.setattr(world.b, "in_doubt", nothing_prepared)
+    async with Life(world) as life:
+        await life.register()
+        gid = (await life.node.submit("b")).json["gid"]
+        await life.backup()
+    async with Life(world) as life:
+        await life.restore()
+        await life.register()
+        await life.closed()
+        assert (await world.a.known([gid])).floor == Gid.parse(gid).number
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("records_stay")
 @pytest.mark.parametrize("left_out", [False, True])
 async def test_reconciliation_waits_for_a_participant_that_does_not_answer(world, left_out):
@@ -749,17 +777,17 @@ async def test_the_test_catches_sending_the_floor_during_reconciliation(world, s
     """Records of what was committed would be dropped before anybody has asked for them."""
     from outlast.coordinator.leader.stamps import Stamps
 
-    stamp = Stamps.of
+    stamp = Stamps.current
 
-    def telling(self, participant):
+    def telling(self):
         restored = self._ledger.restored
         lost, restored.lost = restored.lost, None
         try:
-            return stamp(self, participant)
+            return stamp(self)
         finally:
             restored.lost = lost
 
-    monkeypatch.setattr(Stamps, "of", telling)
+    monkeypatch.setattr(Stamps, "current", telling)
     with pytest.raises(AssertionError):
         await test_participants_get_no_floor_during_reconciliation(world, scripted)
 

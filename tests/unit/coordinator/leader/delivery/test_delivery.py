@@ -81,7 +81,7 @@ class Sender:
 
     delivery: Delivery
     answers: list[Answer] = field(default_factory=list)
-    floors: dict[str, str] = field(default_factory=dict)
+    floor: str | None = None
 
     def send(self, server: ScriptedParticipant, *messages: Request, batch: bool = False, name: str = "stock") -> None:
         for message in messages:
@@ -96,7 +96,7 @@ def make(
     limits: Limits | None = None,
     timing: Timing | None = None,
     clock: Clock | None = None,
-    stamp: Callable[[str], Stamp] | None = None,
+    stamp: Callable[[], Stamp] | None = None,
 ) -> Sender:
     answers: list[Answer] = []
     sender: Sender
@@ -104,7 +104,7 @@ def make(
         clock=clock or SystemClock(),
         limits=limits or Limits(),
         timing=timing or QUICK,
-        stamp=stamp or (lambda name: Stamp(epoch=7, floor=sender.floors.get(name), coordinators=("http://c",))),
+        stamp=stamp or (lambda: Stamp(epoch=7, floor=sender.floor, coordinators=("http://c",))),
         on_answers=answers.extend,
         token_for=lambda _name: "a-token-for-participants",
         rng=random.Random(1),
@@ -131,7 +131,7 @@ async def sender() -> AsyncIterator[Sender]:
 
 
 async def test_messages_and_answers(sender: Sender, scripted: ScriptedParticipant) -> None:
-    sender.floors["stock"] = "test-1-1"
+    sender.floor = "test-1-1"
     sender.delivery.send(
         Participant(name="stock", url=scripted.url, batch=False),
         prepare(1, b'{"a":1}'),
@@ -1006,7 +1006,7 @@ async def test_an_unhandled_exception_loses_no_messages(
 ) -> None:
     failures = iter([RuntimeError("planted")] * 2)
 
-    def planted(name: str) -> Stamp:
+    def planted() -> Stamp:
         if (error := next(failures, None)) is not None:
             raise error
         return Stamp(epoch=7)
