@@ -13,7 +13,7 @@ from outlast import Branch, EventKey, Operations, Refuse, SyncClient, testing
 from outlast.cluster.cli import main
 from outlast.cluster.local import in_process
 from outlast.coordinator.client import InvalidRequest, KeyReused
-from outlast.coordinator.protocol.messages import Done, Refused
+from outlast.coordinator.protocol.messages import Do, Done, Refused
 from outlast.participants.events import relay
 from outlast.participants.manager import Unavailable
 from outlast.participants.sqlite import SqliteManager
@@ -45,8 +45,8 @@ def pack(branch, key: EventKey, bad: bool, outside: bool) -> None:
 
 
 class Shop:
-    def __init__(self, client, manager, path, capsys):
-        self.client, self.manager, self._path, self._capsys = client, manager, path, capsys
+    def __init__(self, client, driver, manager, path, capsys):
+        self.client, self.driver, self.manager, self._path, self._capsys = client, driver, manager, path, capsys
 
     def place(self, keys, **more):
         assert self.client.submit([Branch("orders", {"op": "place", "keys": keys, **more})], wait="ended").committed
@@ -80,6 +80,14 @@ class Shop:
 
 @pytest.fixture
 def shop(tmp_path, monkeypatch, capsys):
+    drivers = []
+
+    class Driver(in_process._WithoutPauses):
+        async def start(self):
+            drivers.append(self)
+            await super().start()
+
+    monkeypatch.setattr(in_process._Node, "_driver_type", Driver)
     monkeypatch.setattr(in_process, "_QUICK", replace(in_process._QUICK, stuck_after_s=0.01))
     monkeypatch.setattr(relay, "BATCH_WITHIN_S", 120.0)  # a slow machine must not split a batch
     schema = "CREATE TABLE packed(n INTEGER PRIMARY KEY, key, mark)"
@@ -87,7 +95,7 @@ def shop(tmp_path, monkeypatch, capsys):
     publisher = SqliteManager(tmp_path / "orders.db", orders)
     with testing.local_cluster(orders=publisher, stock=subscriber) as url, SyncClient([url]) as client:
         monkeypatch.setenv("OUTLAST_URL", url)
-        yield Shop(client, subscriber, tmp_path / "stock.db", capsys)
+        yield Shop(client, drivers[0], subscriber, tmp_path / "stock.db", capsys)
 
 
 def test_the_events_of_a_batch_share_a_transaction_and_are_found_by_their_keys(shop):
@@ -144,11 +152,11 @@ def test_an_instance_that_does_not_know_batches_gets_the_events_one_by_one(shop,
 
 
 def test_a_batch_whose_subscriber_does_not_answer_is_given_up_as_a_whole(shop, monkeypatch):
-    async def handle(_batch):
+    async def handle(batch):
+        # The batch's deadline passes only now that it has been sent. An unsent batch would be split instead.
+        shop.driver.expired([message.gid for message, _ in batch if type(message) is Do])
         raise Unavailable("the database is down")
 
-    # The batch must be sent before this deadline, or it is split instead of getting stuck.
-    monkeypatch.setattr(relay, "BATCH_WITHIN_S", 5.0)
     monkeypatch.setattr(relay, "_ASK_AGAIN_S", 600.0)
     monkeypatch.setattr(shop.manager, "handle", handle)
     shop.place("abc")
