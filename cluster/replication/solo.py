@@ -8,21 +8,21 @@ A single-node configuration refuses the directory of a multi-node cluster, and v
 either case the node would otherwise start with an empty state.
 
 After a crash, the file may end in a record that was never synced, and therefore never acknowledged. That record is
-truncated with a warning. A failed write or sync stops the node, because the content of the disk is then unknown.
+truncated with a warning. A file with any other damage is refused (`solo_file.py` tells the two apart). A failed write
+or sync stops the node, because the content of the disk is then unknown.
 """
 
 import asyncio
 import contextlib
 import logging
 import os
-import struct
-import zlib
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from .log import MAX_COMMAND_BYTES, CannotStart, Leadership, OnFatal, StateMachine
 from .memory_log import MemoryLog, Waiting, abandon
+from .solo_file import HEADER, framed, is_torn, parse
 from .storage.disk import sync_data
 from .storage.term import TermFile, sync_folder
 from .voters.status_file import LOG_OF_ONE, is_of_several
@@ -30,8 +30,6 @@ from .voters.voter_status import FIXED
 
 _log = logging.getLogger(__name__)
 
-_HEADER = b"outlast solo log 1\n"
-_FRAME = struct.Struct("<II")  # the command's length, and a CRC-32 of the length and the command
 _REPLAYED_PER_TURN = 1000
 
 
@@ -40,7 +38,7 @@ class NotAlone(CannotStart):
 
 
 class SoloLogBroken(CannotStart):
-    """The file is not an Outlast command log. The message names the file."""
+    """The file is damaged, missing, or not an Outlast command log. The message names the file."""
 
 
 class SoloLog(MemoryLog):
@@ -106,7 +104,7 @@ class SoloLog(MemoryLog):
         if self._syncing is not None or not self._waiting or self._disk is None:
             return  # pending commands are written with the next sync
         batch, self._waiting = self._waiting, []
-        frames = b"".join(_framed(command) for command, _future in batch)
+        frames = b"".join(framed(command) for command, _future in batch)
         self._syncing = asyncio.get_running_loop().run_in_executor(self._disk, self._write, frames)
         self._syncing.add_done_callback(lambda done: self._synced(done, batch))
 
@@ -130,23 +128,28 @@ class SoloLog(MemoryLog):
             )
         self._folder.mkdir(parents=True, exist_ok=True)
         path = self._folder / LOG_OF_ONE
+        terms = TermFile(self._folder / "term.json")
+        last_term = terms.load()[0]
+        # The header is durable before the first term is stored, so a crash cannot leave a term without a header.
+        if last_term > 0 and (not path.exists() or path.stat().st_size < len(HEADER)):
+            raise SoloLogBroken(
+                f"{path} is missing or empty, although this node has run before. Nothing was changed. Put the file "
+                f"back, or move {self._folder} away and restore a backup (see `outlast help backup`)"
+            )
         handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         with contextlib.ExitStack() as undo:
             undo.callback(os.close, handle)
             with open(handle, "rb", closefd=False) as file:
                 content = file.read()
-            if content and not _HEADER.startswith(content[: len(_HEADER)]):
-                raise SoloLogBroken(f"{path} is not an Outlast command log")
-            commands, end = _parse(content)
+            commands, end = _checked(path, content)
             if end < len(content):
                 _log.warning("%s: truncated a torn tail of %d bytes at offset %d", path, len(content) - end, end)
                 os.ftruncate(handle, end)
             if end == 0:
-                _write_all(handle, _HEADER)
+                _write_all(handle, HEADER)
             os.fsync(handle)
             sync_folder(self._folder)
-            terms = TermFile(self._folder / "term.json")
-            self._term = terms.load()[0] + 1
+            self._term = last_term + 1
             terms.store(self._term, self._node)
             undo.pop_all()
         self._handle = handle
@@ -159,32 +162,21 @@ class SoloLog(MemoryLog):
         sync_data(self._handle)
 
 
+def _checked(path: Path, content: bytes) -> tuple[list[bytes], int]:
+    """Return the file's commands, and the offset at which a torn tail would begin. Raises `SoloLogBroken`."""
+    if not HEADER.startswith(content[: len(HEADER)]):
+        raise SoloLogBroken(f"{path} is not an Outlast command log")
+    commands, end = parse(content)
+    if end > 0 and not is_torn(content, end):
+        raise SoloLogBroken(
+            f"{path} is damaged at byte {end} of {len(content)}. The entries from there on may include decisions, and "
+            "a single node has no other copy of them. Nothing was changed. Restore a backup (see `outlast help "
+            f"backup`). To start without these entries and lose their decisions, truncate the file to {end} bytes"
+        )
+    return commands, end
+
+
 def _write_all(handle: int, data: bytes) -> None:
     rest = memoryview(data)
     while rest:
         rest = rest[os.write(handle, rest) :]
-
-
-def _framed(command: bytes) -> bytes:
-    return _FRAME.pack(len(command), _checksum(command)) + command
-
-
-def _checksum(command: bytes) -> int:
-    # Over the length too: a tail of zeros would otherwise read as empty commands.
-    return zlib.crc32(command, zlib.crc32(len(command).to_bytes(4, "little")))
-
-
-def _parse(content: bytes) -> tuple[list[bytes], int]:
-    """Return all complete commands, and the offset at which the last one ends (0 if the header is incomplete)."""
-    commands: list[bytes] = []
-    position = len(_HEADER)
-    if len(content) < position:
-        return commands, 0
-    while position + _FRAME.size <= len(content):
-        length, checksum = _FRAME.unpack_from(content, position)
-        command = content[position + _FRAME.size : position + _FRAME.size + length]
-        if len(command) < length or _checksum(command) != checksum:
-            break
-        commands.append(command)
-        position += _FRAME.size + length
-    return commands, position

@@ -10,6 +10,7 @@ from outlast.cluster.replication import solo
 from outlast.cluster.replication.log import Leadership, NotProposed, ProposalUnknown
 from outlast.cluster.replication.raft.raft_journal import file_journal
 from outlast.cluster.replication.solo import NotAlone, SoloLog, SoloLogBroken
+from outlast.cluster.replication.solo_file import HEADER, framed
 from outlast.cluster.replication.storage.segments import JournalRefused
 from outlast.cluster.replication.storage.term import TermFile, TermFileBroken
 from tests.support.recorder import Recorder
@@ -53,7 +54,11 @@ async def test_the_term_rises_with_every_start(tmp_path: Path) -> None:
     assert terms == [1, 2, 3]
 
 
-@pytest.mark.parametrize("tail", [b"\x07", bytes(7), bytes(300), b"\xff" * 300, b"\x04\x00\x00\x00wronglast"])
+@pytest.mark.parametrize(
+    "tail",
+    [b"\x07", bytes(7), bytes(300), b"\xff" * 300, framed(b"x" * 900)[:461] + bytes(447)],
+    ids=lambda tail: tail[:4].hex() + f"-{len(tail)}",
+)
 async def test_a_torn_tail_is_truncated_with_a_warning(
     tmp_path: Path, tail: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -73,11 +78,59 @@ async def test_commands_before_a_truncation_at_any_byte_survive(tmp_path: Path) 
     await lived(tmp_path, *commands)
     path = tmp_path / "commands.log"
     whole = path.read_bytes()
-    for length in range(len(whole)):
+    for length in range(len(HEADER), len(whole)):
         path.write_bytes(whole[:length])
         kept = await lived(tmp_path)
         assert kept == commands[: len(kept)]
         assert len(kept) < len(commands)
+
+
+async def test_a_crash_while_the_header_is_written_leaves_a_new_node(tmp_path: Path) -> None:
+    (tmp_path / "commands.log").write_bytes(HEADER[:5])
+    assert await lived(tmp_path, b"one") == []
+    assert await lived(tmp_path) == [b"one"]
+
+
+async def test_every_flipped_bit_is_refused_and_nothing_is_truncated(tmp_path: Path) -> None:
+    await lived(tmp_path, b"one", b"", b"ends in zeros\0\0")
+    path = tmp_path / "commands.log"
+    whole = path.read_bytes()
+    for bit in range(8 * len(whole)):
+        damaged = bytearray(whole)
+        damaged[bit // 8] ^= 1 << bit % 8
+        path.write_bytes(damaged)
+        with pytest.raises(SoloLogBroken, match=r"commands\.log"):
+            await lived(tmp_path)
+        assert path.read_bytes() == damaged
+
+
+@pytest.mark.parametrize("filler", [b"\x00", b"\xff"])
+async def test_a_lost_sector_is_refused_until_the_operator_truncates_the_file(tmp_path: Path, filler: bytes) -> None:
+    commands = [b"command %03d" % number for number in range(100)]
+    await lived(tmp_path, *commands)
+    path = tmp_path / "commands.log"
+    whole = path.read_bytes()
+    path.write_bytes(whole[:512] + filler * 512 + whole[1024:])
+    with pytest.raises(SoloLogBroken, match=r"damaged at byte 494 of 1919\..*truncate the file to 494 bytes"):
+        await lived(tmp_path)
+    os.truncate(path, 494)
+    assert await lived(tmp_path) == commands[:25]
+
+
+async def test_a_zeroed_sector_that_begins_with_a_record_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "commands.log").write_bytes(HEADER + bytes(512) + framed(b"later"))
+    with pytest.raises(SoloLogBroken, match="is damaged at byte 19 "):
+        await lived(tmp_path)
+
+
+@pytest.mark.parametrize("lose", [Path.unlink, lambda path: path.write_bytes(b"")], ids=["deleted", "emptied"])
+async def test_a_lost_log_is_not_taken_for_a_new_node(tmp_path: Path, lose) -> None:
+    await lived(tmp_path, b"one")
+    lose(tmp_path / "commands.log")
+    there = {name: (tmp_path / name).read_bytes() for name in os.listdir(tmp_path)}
+    with pytest.raises(SoloLogBroken, match="missing or empty, although this node has run before"):
+        await lived(tmp_path)
+    assert {name: (tmp_path / name).read_bytes() for name in os.listdir(tmp_path)} == there
 
 
 async def test_a_foreign_file_is_not_changed(tmp_path: Path) -> None:

@@ -1,0 +1,74 @@
+"""Defines the file format of a single node's log, and distinguishes a write that a crash interrupted from damage.
+
+    file      header | record | record | ...
+    record    length 4 | CRC-32 of the length and the command 4 | command
+
+Records are appended, and acknowledged only after a sync. A crash can therefore leave an unacknowledged, incomplete
+record at the end of the file, which is safe to discard. Any other invalid record may hold a decision of which there is
+no second copy. An invalid record counts as a torn write only if both of these conditions hold:
+
+1. No valid record follows it. Unlike the Raft journal, this format does not store which records were synced together,
+   so a valid record may always belong to a later, acknowledged write.
+2. Missing data explains the failure: the file ends within the record, or has only zeros from one of its sectors on.
+
+One case cannot be distinguished from a torn write: damage that cuts off or zeroes the end of the file.
+"""
+
+import struct
+import zlib
+from typing import Final
+
+from .storage.records import SECTOR_BYTES, end_of_data
+
+HEADER: Final = b"outlast solo log 1\n"
+_FRAME: Final = struct.Struct("<II")
+
+
+def framed(command: bytes) -> bytes:
+    """The record that stores this command."""
+    return _FRAME.pack(len(command), _checksum(command)) + command
+
+
+def parse(content: bytes) -> tuple[list[bytes], int]:
+    """Return the commands before the first invalid record, and the offset at which they end (0 without a header)."""
+    commands: list[bytes] = []
+    position = len(HEADER)
+    if len(content) < position:
+        return commands, 0
+    while (command := _command_at(content, position)) is not None:
+        commands.append(command)
+        position += _FRAME.size + len(command)
+    return commands, position
+
+
+def is_torn(content: bytes, at: int) -> bool:
+    """Whether an interrupted write explains why there is no valid record at this offset."""
+    data_end, start = end_of_data(content), at + _FRAME.size
+    if data_end < start:
+        return True
+    length, checksum = _FRAME.unpack_from(content, at)
+    # A command may itself end in zeros, so only whole sectors of zeros count as missing.
+    written_end = min(len(content), -(-data_end // SECTOR_BYTES) * SECTOR_BYTES)
+    if written_end >= start + length:
+        return False
+    if _checksum(content[start:]) == checksum:
+        return False  # the last command is complete, and only its length is wrong
+    # The length may be the damaged part, so the next record can begin anywhere.
+    return all(_command_at(content, position) is None for position in range(start, data_end))
+
+
+def _command_at(content: bytes, position: int) -> bytes | None:
+    """The command of the record at this offset, or None if there is no valid record."""
+    start = position + _FRAME.size
+    if start > len(content):
+        return None
+    length, checksum = _FRAME.unpack_from(content, position)
+    if start + length > len(content):
+        return None
+    command = content[start : start + length]
+    return command if _checksum(command) == checksum else None
+
+
+def _checksum(command: bytes) -> int:
+    # The checksum covers the length too, because a tail of zeros would otherwise read as empty commands.
+    return zlib.crc32(command, zlib.crc32(len(command).to_bytes(4, "little")))
