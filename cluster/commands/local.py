@@ -174,7 +174,10 @@ async def _announce(cluster: LocalCluster, arguments: argparse.Namespace) -> Non
         return
     print(f"{leader.node} leads the cluster {cluster.name}:")
     rows = [(node, f"{cluster.url(node)}   pid {cluster.process(node).pid}") for node in cluster.nodes]
-    rows += [(name, f"{service.url}   pid {service.pid}") for name, service in cluster.services.items()]
+    rows += [
+        (name, f"{service.url}   {'not running' if service.pid is None else f'pid {service.pid}'}")
+        for name, service in cluster.services.items()
+    ]
     _print_table(rows, (10,))
     print(f"\nWeb UI: {leader.url}/")
     if cluster.token is not None:
