@@ -1,5 +1,6 @@
 """A cache of branch states, which saves most lookups in the database."""
 
+from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -22,7 +23,9 @@ class StateCache:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._known: dict[BranchId, _Seen] = {}
+        self._known: OrderedDict[BranchId, _Seen] = OrderedDict()
+        """Oldest first. A plain dict finds its first key slowly once many keys have been removed from the front."""
+        self._forgotten_below: Mapping[str, int] = {}
         self.now = 0
         """A counter of updates, which shows whether an entry is older or newer than the start of a listing."""
         self._complete_above: dict[str, int] = {}
@@ -81,6 +84,10 @@ class StateCache:
 
     def forget_below(self, floors: Mapping[str, int]) -> None:
         """Drops the branches below the floor, which are answered without a record. Prepared branches stay."""
+        if floors == self._forgotten_below:
+            # An unfinished transaction holds the floor. The cache may be full, and a scan would block the event loop.
+            return
+        self._forgotten_below = dict(floors)
         ended = [
             key
             for key, (branch, gid, _) in self._known.items()
