@@ -22,6 +22,7 @@ from outlast.cluster.replication.raft.raft_journal import file_journal
 from outlast.cluster.replication.raft.raft_log import RaftLog
 from outlast.cluster.replication.settings import RaftSettings, TransportSettings
 from outlast.cluster.replication.solo import SoloLog
+from outlast.cluster.replication.storage.disk import create_folder
 
 from .config import ConfigError, NodeConfig, split_address
 from .credentials import Credentials
@@ -92,7 +93,7 @@ async def _serve(config: NodeConfig, tls: Tls, clock: Clock, *, rejoin: bool, tr
         _log.critical("node %s cannot start: --rejoin requires other nodes, but this cluster has only one", config.node)
         return 1
     try:
-        config.data.mkdir(parents=True, exist_ok=True, mode=0o700)
+        create_folder(config.data, mode=0o700)
     except OSError as error:
         _log.critical(
             "node %s cannot start: directory %s cannot be created: %s", config.node, config.data, error.strerror

@@ -54,6 +54,8 @@ class Remains:
         if self.ledger is None or self.log is None:
             return f"{self.config.node}: {self.trouble}"
         joining = "" if self.log.voter else ", was rejoining after losing its disk"
+        if self.log.damaged:
+            joining += "; its directory is damaged, so later entries may be unreadable"
         if self.generation != self.config.generation:
             joining += f"; data of generation {self.generation}"
         if self.log.members and self.log.members != {peer.id for peer in self.config.nodes}:
@@ -125,12 +127,18 @@ def choose(remains: Sequence[Remains], nodes: int) -> Remains:
     # An older generation may have the longer log, but lacks all that was decided since.
     newest = max((each.generation for each in readable), default=1)
     usable = [each for each in readable if each.generation == newest]
-    voters = {each.config.node: each.log for each in usable if each.log is not None and each.log.voter}
+    logs = {each.config.node: each.log for each in usable if each.log is not None}
+    voters = {node: log for node, log in logs.items() if log.voter and not log.damaged}
     latest = max(voters.values(), key=lambda log: log.committed, default=None)
     lists = {latest.members} if latest and latest.named else {log.members for log in voters.values() if log.members}
     if len(lists) == 1:
         (members,) = lists
         nodes, voters = len(members), {node: log for node, log in voters.items() if node in members}
+    if nodes == 1 and voters:
+        raise ProcessTrouble(
+            "the log is intact, and a cluster of one node has no other node to recover from; start it, or restore a "
+            "backup"
+        )
     if len(lists) < 2 and len(voters) > nodes // 2:
         raise ProcessTrouble(
             f"{len(voters)} of {nodes} nodes have their logs, which is a majority: nothing is lost. Start them, and "

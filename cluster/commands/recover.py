@@ -97,8 +97,6 @@ async def _recover_local(arguments: argparse.Namespace) -> int:
             "if they are a majority, rejoin the others with `outlast members rejoin`"
         )
     configs = cluster.configs
-    if len(configs) == 1:
-        raise ProcessTrouble("a cluster of one node has no other node to recover from; start it, or restore a backup")
     remains = [examine(config) for config in configs]
     chosen = choose(remains, len(configs))
     _tell(arguments, remains, chosen)

@@ -13,7 +13,11 @@ from typing import Final, Protocol
 
 from .raft.raft_journal import RaftJournal, file_journal
 from .raft.snapshot import Snapshots, recover
-from .voters.status_file import load
+from .solo import TERM_FILE, SoloLogBroken, checked
+from .solo_file import parse
+from .storage.disk import RealDisk
+from .storage.term import TermFile, TermFileBroken
+from .voters.status_file import LOG_OF_ONE, load
 from .voters.voter_status import members_of
 
 _REGULAR: Final = 0
@@ -42,6 +46,7 @@ class Offline:
     voter: False if the node was still joining after it started with an empty disk.
     members: the ids of the voters; empty if the directory does not record them.
     named: whether a log entry lists the voters, in which case they may have changed since the cluster was founded.
+    damaged: whether a single node would refuse to start from this directory. `last` then counts only readable entries.
     """
 
     committed: int
@@ -50,11 +55,12 @@ class Offline:
     voter: bool
     members: frozenset[str] = frozenset()
     named: bool = False
+    damaged: bool = False
 
 
 def has_log(folder: Path) -> bool:
-    """Whether a node has ever stored a Raft log in this directory."""
-    return any(folder.glob("*.segment"))
+    """Whether a node has ever stored a log in this directory."""
+    return any(folder.glob("*.segment")) or (folder / LOG_OF_ONE).exists()
 
 
 def read_committed(folder: Path, machine: Readable) -> Offline:
@@ -64,7 +70,31 @@ def read_committed(folder: Path, machine: Readable) -> Offline:
     `CannotStart` (for example if the node is running or the journal is damaged), OSError, and any exception of the
     state machine.
     """
+    if (folder / LOG_OF_ONE).exists():
+        return _read_single(folder, machine)
     return committed_of(file_journal(folder)(), machine)
+
+
+def _read_single(folder: Path, machine: Readable) -> Offline:
+    """Apply a single node's commands, up to the first damaged one. There is no other disk to recover from."""
+    path, directory = folder / LOG_OF_ONE, RealDisk(folder)
+    directory.lock()
+    try:
+        content = path.read_bytes()
+        term, damaged = 0, False
+        try:
+            term = TermFile(folder / TERM_FILE).load()[0]
+            commands, _ = checked(path, content, term)
+        except (SoloLogBroken, TermFileBroken):
+            commands, _ = parse(content)
+            if not commands:
+                raise
+            damaged = True
+    finally:
+        directory.unlock()
+    for command in commands:
+        machine.apply(command)
+    return Offline(committed=len(commands), last=len(commands), term=term, voter=True, damaged=damaged)
 
 
 def committed_of(journal: RaftJournal, machine: Readable) -> Offline:

@@ -23,13 +23,14 @@ from pathlib import Path
 from .log import MAX_COMMAND_BYTES, CannotStart, Leadership, OnFatal, StateMachine
 from .memory_log import MemoryLog, Waiting, abandon
 from .solo_file import HEADER, framed, is_torn, parse
-from .storage.disk import sync_data
+from .storage.disk import RealDisk, sync_data
 from .storage.term import TermFile, sync_folder
 from .voters.status_file import LOG_OF_ONE, is_of_several
 from .voters.voter_status import FIXED
 
 _log = logging.getLogger(__name__)
 
+TERM_FILE = "term.json"
 _REPLAYED_PER_TURN = 1000
 
 
@@ -66,13 +67,14 @@ class SoloLog(MemoryLog):
         )
         self._folder = folder
         self._handle: int | None = None
+        self._directory: RealDisk | None = None
         self._disk: ThreadPoolExecutor | None = None
         self._syncing: asyncio.Future[None] | None = None
 
     async def start(self, machine: StateMachine, on_leadership: Callable[[Leadership], None]) -> None:
         """Replay the file, begin a new term, and lead.
 
-        Raises OSError, `NotAlone`, `SoloLogBroken`, `TermFileBroken`.
+        Raises OSError, `FolderLocked`, `NotAlone`, `SoloLogBroken`, `TermFileBroken`.
         """
         loop = asyncio.get_running_loop()
         self._disk = ThreadPoolExecutor(max_workers=1, thread_name_prefix=f"{self._node}-disk")
@@ -98,6 +100,9 @@ class SoloLog(MemoryLog):
         if self._handle is not None:
             os.close(self._handle)
             self._handle = None
+        if self._directory is not None:
+            self._directory.unlock()
+            self._directory = None
 
     def _work(self) -> None:
         self._woken = False
@@ -126,22 +131,16 @@ class SoloLog(MemoryLog):
                 f"{self._folder} belongs to a cluster of several members, but {self._node}'s configuration lists "
                 f"no other node. {FIXED} Restore the previous list of nodes. Nothing was changed"
             )
-        self._folder.mkdir(parents=True, exist_ok=True)
-        path = self._folder / LOG_OF_ONE
-        terms = TermFile(self._folder / "term.json")
-        last_term = terms.load()[0]
-        # The header is durable before the first term is stored, so a crash cannot leave a term without a header.
-        if last_term > 0 and (not path.exists() or path.stat().st_size < len(HEADER)):
-            raise SoloLogBroken(
-                f"{path} is missing or empty, although this node has run before. Nothing was changed. Put the file "
-                f"back, or move {self._folder} away and restore a backup (see `outlast help backup`)"
-            )
-        handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        path, terms = self._folder / LOG_OF_ONE, TermFile(self._folder / TERM_FILE)
+        directory = RealDisk(self._folder)
+        directory.lock()
         with contextlib.ExitStack() as undo:
+            undo.callback(directory.unlock)
+            last_term = terms.load()[0]
+            content = path.read_bytes() if path.exists() else b""
+            commands, end = checked(path, content, last_term)
+            handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
             undo.callback(os.close, handle)
-            with open(handle, "rb", closefd=False) as file:
-                content = file.read()
-            commands, end = _checked(path, content)
             if end < len(content):
                 _log.warning("%s: truncated a torn tail of %d bytes at offset %d", path, len(content) - end, end)
                 os.ftruncate(handle, end)
@@ -152,7 +151,7 @@ class SoloLog(MemoryLog):
             self._term = last_term + 1
             terms.store(self._term, self._node)
             undo.pop_all()
-        self._handle = handle
+        self._handle, self._directory = handle, directory
         return commands
 
     def _write(self, frames: bytes) -> None:
@@ -162,16 +161,27 @@ class SoloLog(MemoryLog):
         sync_data(self._handle)
 
 
-def _checked(path: Path, content: bytes) -> tuple[list[bytes], int]:
+def checked(path: Path, content: bytes, last_term: int) -> tuple[list[bytes], int]:
     """Return the file's commands, and the offset at which a torn tail would begin. Raises `SoloLogBroken`."""
     if not HEADER.startswith(content[: len(HEADER)]):
         raise SoloLogBroken(f"{path} is not an Outlast command log")
     commands, end = parse(content)
+    # The first start makes the header durable, then the term, and then commands. No crash can reverse that order.
+    if end == 0 and last_term > 0:
+        raise SoloLogBroken(
+            f"{path} is missing or empty, although this node has run before. Nothing was changed. Put the file back, "
+            "or follow `outlast help BACKUP` to restore a backup"
+        )
+    if commands and last_term == 0:
+        raise SoloLogBroken(
+            f"{path.with_name(TERM_FILE)} is missing, although {path} has entries. Nothing was changed. Put the file "
+            "back, or run `outlast recover` (`outlast help BACKUP`)"
+        )
     if end > 0 and not is_torn(content, end):
         raise SoloLogBroken(
             f"{path} is damaged at byte {end} of {len(content)}. The entries from there on may include decisions, and "
-            "a single node has no other copy of them. Nothing was changed. Restore a backup (see `outlast help "
-            f"backup`). To start without these entries and lose their decisions, truncate the file to {end} bytes"
+            "a single node has no other copy of them. Nothing was changed. Run `outlast recover`, which keeps the "
+            "earlier entries and asks the participants about the rest (`outlast help BACKUP`)"
         )
     return commands, end
 

@@ -151,20 +151,21 @@ class RealFile:
         os.close(self._handle)
 
 
+def create_folder(folder: Path, mode: int = 0o777) -> None:
+    """Create a directory and its missing parents, so that they survive a power failure."""
+    missing = [path for path in (folder, *folder.parents) if not path.exists()]
+    folder.mkdir(parents=True, exist_ok=True, mode=mode)
+    for path in missing:
+        sync_folder(path.parent)
+
+
 class RealDisk:
     """A directory in the real file system, which is created if it does not exist."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._lock: int | None = None
-        made = []
-        for path in (folder, *folder.parents):
-            if path.exists():
-                break
-            made.append(path)
-        folder.mkdir(parents=True, exist_ok=True)
-        for path in made:
-            sync_folder(path.parent)
+        create_folder(folder)
 
     def where(self, name: str = "") -> str:
         """The path."""

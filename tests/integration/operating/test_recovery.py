@@ -224,3 +224,35 @@ async def the_old_folder_is_refused(world: ShopWorld) -> None:
     leader = await cluster.wait_for_leader()
     assert leader.node in ("n1", "n2")
     await cluster.stop_node("n3")
+
+
+async def test_a_single_node_with_a_damaged_log_is_recovered(tmp_path: Path) -> None:
+    """A commit after the damaged entry is lost, and must not be reported as aborted."""
+    data = ("--data", tmp_path, "--json")
+    reserve = 'inventory={"op": "reserve", "sku": "tea", "quantity": 1}'
+
+    async def buy() -> str:
+        return (await outlast("tx", "submit", "--branch", reserve, "--wait", "ended", *data))["gid"]
+
+    await outlast("up", "--nodes", 1, "--shop", "--detach", *data)
+    try:
+        log = tmp_path / "n1" / "data" / "log" / "commands.log"
+        kept = await buy()
+        damage_at = log.stat().st_size + 8  # just past the length and checksum of the next entry
+        lost = await buy()
+        await outlast("kill", "n1", *data)
+        assert "the log is intact" in await outlast("recover", "--force", *data, status=1)
+
+        content = bytearray(log.read_bytes())
+        content[damage_at] ^= 1
+        log.write_bytes(content)
+        assert "Run `outlast recover`" in await outlast("start", "n1", *data, status=1)
+        assert (await outlast("recover", "--force", *data))["generation"] == 2
+
+        async with LocalCluster.open(tmp_path).caller() as caller:
+            answers = [await caller.anywhere("GET", f"/v1/outcomes/{gid}", within_s=PATIENCE_S) for gid in (kept, lost)]
+        assert answers[0].body == {"outcome": "committed"}
+        assert answers[1].code == "forgotten"
+        assert await buy() not in (kept, lost)
+    finally:
+        await outlast("down", *data)

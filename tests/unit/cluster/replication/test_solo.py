@@ -8,9 +8,11 @@ import pytest
 
 from outlast.cluster.replication import solo
 from outlast.cluster.replication.log import Leadership, NotProposed, ProposalUnknown
+from outlast.cluster.replication.offline import read_committed
 from outlast.cluster.replication.raft.raft_journal import file_journal
 from outlast.cluster.replication.solo import NotAlone, SoloLog, SoloLogBroken
 from outlast.cluster.replication.solo_file import HEADER, framed
+from outlast.cluster.replication.storage.disk import FolderLocked
 from outlast.cluster.replication.storage.segments import JournalRefused
 from outlast.cluster.replication.storage.term import TermFile, TermFileBroken
 from tests.support.recorder import Recorder
@@ -105,16 +107,41 @@ async def test_every_flipped_bit_is_refused_and_nothing_is_truncated(tmp_path: P
 
 
 @pytest.mark.parametrize("filler", [b"\x00", b"\xff"])
-async def test_a_lost_sector_is_refused_until_the_operator_truncates_the_file(tmp_path: Path, filler: bytes) -> None:
+async def test_a_lost_sector_is_refused_but_earlier_commands_can_be_recovered(tmp_path: Path, filler: bytes) -> None:
     commands = [b"command %03d" % number for number in range(100)]
     await lived(tmp_path, *commands)
     path = tmp_path / "commands.log"
     whole = path.read_bytes()
     path.write_bytes(whole[:512] + filler * 512 + whole[1024:])
-    with pytest.raises(SoloLogBroken, match=r"damaged at byte 494 of 1919\..*truncate the file to 494 bytes"):
+    with pytest.raises(SoloLogBroken, match=r"damaged at byte 494 of 1919\..*outlast recover"):
         await lived(tmp_path)
-    os.truncate(path, 494)
-    assert await lived(tmp_path) == commands[:25]
+    machine = Recorder()
+    assert read_committed(tmp_path, machine).damaged
+    assert machine.commands == commands[:25]
+
+
+async def test_a_log_without_its_term_is_refused_but_can_be_recovered(tmp_path: Path) -> None:
+    await lived(tmp_path, b"one")
+    assert not read_committed(tmp_path, Recorder()).damaged
+    (tmp_path / "term.json").unlink()
+    with pytest.raises(SoloLogBroken, match=r"term\.json is missing"):
+        await lived(tmp_path)
+    machine = Recorder()
+    assert read_committed(tmp_path, machine).damaged
+    assert machine.commands == [b"one"]
+
+
+async def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
+    log = SoloLog(tmp_path)
+    await log.start(Recorder(), lambda _now: None)
+    try:
+        with pytest.raises(FolderLocked):
+            await lived(tmp_path, b"from a second process")
+        with pytest.raises(FolderLocked):
+            read_committed(tmp_path, Recorder())
+    finally:
+        await log.stop()
+    assert await lived(tmp_path) == []
 
 
 async def test_a_zeroed_sector_that_begins_with_a_record_is_refused(tmp_path: Path) -> None:
