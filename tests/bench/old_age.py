@@ -36,6 +36,8 @@ from outlast.cluster.local.layout import add_rows
 from outlast.cluster.local.process import arguments
 from outlast.cluster.replication.raft.raft_journal import file_journal
 from outlast.cluster.replication.raft.snapshot import NOTHING_COMMAND, Snapshots
+from outlast.cluster.replication.storage.disk import RealDisk
+from outlast.cluster.replication.voters.status_file import Marker, store
 from outlast.coordinator.ledger.commands import encode_command
 from outlast.coordinator.ledger.ledger import Ledger
 from outlast.coordinator.protocol.entries import (
@@ -277,6 +279,8 @@ async def start(options: argparse.Namespace) -> int:
         past = await asyncio.to_thread(write_past, folders[0], options.ended, int(options.tail_mb * 1e6), null.url)
         for folder in folders[1:]:
             shutil.copytree(folders[0], folder)
+        for node, folder in zip(cluster.nodes, folders, strict=True):
+            store(RealDisk(folder), Marker(node=node, voter=True, members=frozenset(cluster.nodes)))
         print(
             "{ended:,} ended, snapshot {snapshot_mb:.1f} MB, log after it {tail_mb:.1f} MB ({tail:,} more)".format(
                 **past

@@ -95,15 +95,20 @@ def _records(name: str) -> Iterator[int]:
             yield at
 
 
+def _padded(content: bytes, name: str) -> bytes:
+    """Restore the segment's size with zeros. A shorter file would be refused whatever its records hold."""
+    return content.ljust(len(SEGMENTS[name]), b"\0")
+
+
 LAST = NAMES[-1]
 *STARTS, END = _records(LAST)
-EARLIER = [_amounts_to({**SEGMENTS, LAST: SEGMENTS[LAST][:at]}) for at in (*STARTS, END)]
+EARLIER = [_amounts_to({**SEGMENTS, LAST: _padded(SEGMENTS[LAST][:at], LAST)}) for at in (*STARTS, END)]
 """What there was before each of the last segment's records, and after all of them."""
 
 
 def opens(name: str, bad: bytes, *, sealed: bool) -> None:
     """A journal of which one segment holds something else."""
-    found = _amounts_to({**SEGMENTS, name: _resealed(bad, name) if sealed else bad})
+    found = _amounts_to({**SEGMENTS, name: _padded(_resealed(bad, name) if sealed else bad, name)})
     if isinstance(found, str):
         assert "simulated" in found, "it says which file"
         return

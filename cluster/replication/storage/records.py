@@ -7,7 +7,7 @@
 
     header    magic 8 | format 4 | its own size 4 | journal id 16 | sequence 8 | next record's number 8
               | base 8 | last 8 | term 8 | commit 8 | has a vote 1 | length of the vote 1 | vote 255
-              | zeros | CRC 4
+              | synced size of the file 8 | has a successor 1 | zeros | CRC 4
     record    magic 3 | kind 1 | length 4 | behind 4 | number 8 | body CRC 4 | head CRC 4 | body (length) | end 1
 
     kind      body
@@ -22,7 +22,7 @@
 Integers are unsigned and little-endian. All checksums are CRC-32, seeded with the journal's id and the segment's
 sequence number, so a record verifies only in its own file. Records are numbered consecutively across the whole journal,
 so a lost or repeated record is detected. Each header repeats the base, last index, term and vote from all earlier
-segments. Any number of old segments can therefore be deleted, and none is ever rewritten.
+segments. Any number of old segments can therefore be deleted, and no record ever has to be moved.
 
 **Torn or damaged?** Records are written over zeros in batches, and each batch is synced before the next is written. A
 crash therefore leaves at most the last batch unsynced, and each of its sectors holds either the complete new data or
@@ -41,6 +41,12 @@ node that votes without them can leave committed entries without a majority.
 
 One case cannot be distinguished from a torn write: the last batch was synced, no mark follows it on disk, and the
 damage looks like a sector of zeros (or is masked by a command that contains such a sector).
+
+**Cut short or missing?** A power failure can leave a file that ends within the last batch, because the batch and the
+file's extension are synced together. An interrupted copy looks the same, but may lack any number of synced batches. The
+header therefore records a size that the file had after a sync, and whether the next segment exists. Each fact is
+written only once it is durable, and stays true, because no version shrinks a segment or deletes the newest one. The
+header may lag behind, which only weakens the check. Older versions write zeros in both fields, and ignore them.
 """
 
 import struct
@@ -59,7 +65,7 @@ VOTE_BYTES_MAX: Final = 255
 """The longest node id that can be voted for, in UTF-8."""
 
 _SEGMENT_MAGIC: Final = b"OUTLASTJ"
-_HEADER: Final = struct.Struct("<8sII16sQQQQQQBB255s")
+_HEADER: Final = struct.Struct("<8sII16sQQQQQQBB255sQ?")
 _MAGIC: Final = b"\xf5RE"
 _HEAD: Final = struct.Struct("<3sBIIQI")
 _CRC: Final = struct.Struct("<I")
@@ -115,6 +121,10 @@ class SegmentHeader:
     """The number of its first record."""
     state: JournalState
     """The journal's state at the end of the previous segment."""
+    synced_bytes: int = 0
+    """No crash can leave the file shorter than this."""
+    has_successor: bool = False
+    """Whether the next segment is known to have been created durably."""
 
 
 def seed(journal_id: bytes, sequence: int) -> int:
@@ -140,6 +150,8 @@ def encode_header(header: SegmentHeader) -> bytes:
         state.vote is not None,
         len(vote),
         vote,
+        header.synced_bytes,
+        header.has_successor,
     ).ljust(HEADER_BYTES - _CRC.size, b"\0")
     return content + _CRC.pack(zlib.crc32(content))
 
@@ -148,9 +160,10 @@ def decode_header(content: bytes) -> SegmentHeader:
     """Read the start of a segment. Raises `BadHeader`, `OtherFormat`."""
     if len(content) < HEADER_BYTES:
         raise BadHeader(f"the header needs {HEADER_BYTES} bytes, but the file has only {len(content)}")
-    magic, format_, size, journal_id, sequence, number, base, last, term, commit, voted, length, vote = (
-        _HEADER.unpack_from(content)
+    magic, format_, size, journal_id, sequence, number, *stored, synced_bytes, has_successor = _HEADER.unpack_from(
+        content
     )
+    base, last, term, commit, voted, length, vote = stored
     if magic != _SEGMENT_MAGIC:
         raise BadHeader("the file is not a journal segment")
     if format_ != FORMAT or size != HEADER_BYTES:
@@ -163,7 +176,14 @@ def decode_header(content: bytes) -> SegmentHeader:
     except UnicodeDecodeError as error:
         raise BadHeader("the vote is not valid UTF-8") from error
     state = JournalState(base=base, last=last, term=term, vote=name if voted else None, commit=commit)
-    return SegmentHeader(journal_id=journal_id, sequence=sequence, first_number=number, state=state)
+    return SegmentHeader(
+        journal_id=journal_id,
+        sequence=sequence,
+        first_number=number,
+        state=state,
+        synced_bytes=synced_bytes,
+        has_successor=has_successor,
+    )
 
 
 def entry(command: bytes, index: int, term: int) -> Record:

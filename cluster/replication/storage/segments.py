@@ -2,7 +2,7 @@
 
 These rules make the files safe against crashes:
 
-- **Bytes are written once, over zeros.** A segment is first extended with zeros (which is also when a full disk is
+- **Records are written once, over zeros.** A segment is first extended with zeros (which is also when a full disk is
   detected), and records then overwrite the zeros. Syncing into preallocated space takes about half the time. No record
   overwrites another, so synced data is never at risk. Extra space is preallocated only if the disk has plenty.
 - **Each batch is synced before the next is written**, so only the last batch can be torn (`records.py` distinguishes
@@ -10,6 +10,9 @@ These rules make the files safe against crashes:
   previous process exited after a failed sync, the kernel may hold pages that look written but are not.
 - **A segment gets its final name only once its header is durable**, and the header is written only once all earlier
   records are durable. A broken header or a gap between segments is therefore always damage, never a crash.
+- **A header is updated only with facts that are already durable**: the file's size, and that the next segment exists.
+  The header is a single sector, so a crash leaves either the old or the new one. Both are true, so the update needs no
+  sync. A newest segment that contradicts its header was cut short, or has lost its successor.
 - **Whole segments are deleted, oldest first**, and each deletion is made durable before the next, so that no gap can
   appear. A segment is deleted once all its entries have been released, and the base record that excludes them is
   durable.
@@ -20,7 +23,7 @@ import contextlib
 import logging
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NoReturn
 
 from ..log import REJOIN, CannotStart
@@ -91,9 +94,21 @@ class SegmentSettings:
 @dataclass(slots=True, kw_only=True)
 class _Segment:
     name: str
-    sequence: int
+    header: SegmentHeader
     top: int = 0
     """No entry of the log above this index is in this segment."""
+
+
+def _update_header(segment: _Segment, file: File, header: SegmentHeader) -> None:
+    """Overwrite a segment's header without a sync. On a full disk the old header stays. Raises OSError."""
+    try:
+        file.write(0, records.encode_header(header))
+    except OSError as error:
+        if error.errno not in NO_ROOM:
+            raise
+        _log.debug("%s: no room to update the header: %s", segment.name, error)
+    else:
+        segment.header = header
 
 
 class Segments:
@@ -149,7 +164,7 @@ class Segments:
             batch = [*self._owed, *batch]
         try:
             if self._end >= self._settings.segment_bytes and not self._owed:
-                self._begin(self._segments[-1].sequence + 1)
+                self._begin(self._segments[-1].header.sequence + 1)
             content = records.encode(batch, self._number + 1, self._synced, self._seed)
             self._allocate(self._end + len(content))
             self._file.write(self._end, content)
@@ -166,7 +181,10 @@ class Segments:
         if resets:
             for segment in self._segments:
                 segment.top = 0
-        self._segments[-1].top = max(self._segments[-1].top, state.last)
+        active = self._segments[-1]
+        active.top = max(active.top, state.last)
+        if active.header.synced_bytes < self._allocated:
+            _update_header(active, self._file, replace(active.header, synced_bytes=self._allocated))
 
     def mark(self, commit: int, *, again: bool = False) -> None:
         """Write a mark, which proves that all earlier records are synced and stores the commit index.
@@ -216,9 +234,13 @@ class Segments:
             self._sync(self._file)  # the header vouches for all before it, a mark included
             self._synced = self._number
         header = SegmentHeader(
-            journal_id=self._journal_id, sequence=sequence, first_number=self._number + 1, state=self._state
+            journal_id=self._journal_id,
+            sequence=sequence,
+            first_number=self._number + 1,
+            state=self._state,
+            synced_bytes=_BLOCK_BYTES,
         )
-        segment = _Segment(name=f"{sequence:016x}{_SUFFIX}", sequence=sequence)
+        segment = _Segment(name=f"{sequence:016x}{_SUFFIX}", header=header)
         unfinished = f"{sequence:016x}{_UNFINISHED}"
         file = self._disk.create(unfinished)
         try:
@@ -237,6 +259,15 @@ class Segments:
         self._seed = records.seed(self._journal_id, sequence)
         self._end = HEADER_BYTES
         self._allocated = _BLOCK_BYTES
+        self._record_successor()
+
+    def _record_successor(self) -> None:
+        """Record in the previous segment that the newest one exists. Its name must be durable. Raises OSError."""
+        if len(self._segments) < 2 or self._segments[-2].header.has_successor:
+            return
+        previous = self._segments[-2]
+        with contextlib.closing(self._disk.open(previous.name)) as file:
+            _update_header(previous, file, replace(previous.header, has_successor=True))
 
     def _allocate(self, end: int) -> None:
         """Extend the file with zeros at least up to `end`. Raises OSError."""
@@ -299,12 +330,26 @@ class Segments:
                 end, batch_start = self._read_segment(name, content, before)
                 before = name, end
                 if name == names[-1]:
+                    self._check_newest(len(content))
                     self._check_reach(names[0])
                     self._repair(name, file, content, end, batch_start)
-                    self._file, self._end, self._allocated = file, end, len(content)
+                    self._record_successor()  # an older version or a crash may have omitted this
+                    # Space beyond the recorded size may be left from a failed sync, so it is allocated again.
+                    trusted = max(self._segments[-1].header.synced_bytes, end)
+                    self._file, self._end, self._allocated = file, end, trusted
                     opened.pop_all()
         self._synced = self._number
         self._state = self.log.state()
+
+    def _check_newest(self, size: int) -> None:
+        """The last segment, whose file has `size` bytes, must be complete and must be the newest that ever existed."""
+        name, header = self._segments[-1].name, self._segments[-1].header
+        if header.has_successor:
+            self._corrupt(name, size, f"segment {header.sequence + 1} should come after it, and is missing")
+        # Older versions record no size, but they too sync the first block before they name a segment.
+        synced_bytes = max(header.synced_bytes, _BLOCK_BYTES)
+        if size < synced_bytes:
+            self._corrupt(name, size, f"the file was cut short; it had at least {synced_bytes} bytes")
 
     def _check_reach(self, first_name: str) -> None:
         """The log must not begin before the first segment does."""
@@ -317,7 +362,7 @@ class Segments:
         """Replay one segment: where its records end, and where the last batch in it starts."""
         header = self._header(name, content, before)
         self._seed = records.seed(header.journal_id, header.sequence)
-        segment = _Segment(name=name, sequence=header.sequence)
+        segment = _Segment(name=name, header=header)
         self._segments.append(segment)
         at = batch_start = HEADER_BYTES
         while True:
@@ -355,7 +400,7 @@ class Segments:
             return header
         if header.journal_id != self._journal_id:
             self._corrupt(name, 0, "it belongs to another journal")
-        expected = self._segments[-1].sequence + 1
+        expected = self._segments[-1].header.sequence + 1
         if header.sequence != expected:
             self._corrupt(name, 0, f"segment {expected} should come before it, and is missing")
         if header.first_number != self._number + 1:

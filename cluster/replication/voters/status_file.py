@@ -14,7 +14,7 @@ from ..log import REJOIN, CannotStart
 from ..storage.disk import Disk, RealDisk
 from ..storage.segments import SyncFailed
 
-_NAME: Final = "standing"
+STATUS_FILE: Final = "standing"
 _UNFINISHED: Final = "standing.new"
 _FORMAT: Final = 1
 LOG_OF_ONE: Final = "commands.log"
@@ -46,9 +46,9 @@ class Marker:
 
 def load(disk: Disk) -> Marker | None:
     """Read the status file; None if there is none. Raises `VoterStatusRefused` or OSError."""
-    if _NAME not in disk.names():
+    if STATUS_FILE not in disk.names():
         return None
-    file = disk.open(_NAME)
+    file = disk.open(STATUS_FILE)
     try:
         text = file.read(0, file.size())
     finally:
@@ -59,7 +59,7 @@ def load(disk: Disk) -> Marker | None:
         if check != _check(fields):
             raise ValueError("its checksum is wrong")
         if kind != _FORMAT:
-            raise VoterStatusRefused(f"{disk.where(_NAME)} has format {kind}; this version reads {_FORMAT}")
+            raise VoterStatusRefused(f"{disk.where(STATUS_FILE)} has format {kind}; this version reads {_FORMAT}")
         return Marker(
             node=fields["node"],
             voter=fields["voter"],
@@ -71,7 +71,7 @@ def load(disk: Disk) -> Marker | None:
         )
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise VoterStatusRefused(
-            f"{disk.where(_NAME)} is damaged ({error}), so it is unknown whether this node may vote. Move "
+            f"{disk.where(STATUS_FILE)} is damaged ({error}), so it is unknown whether this node may vote. Move "
             f"{disk.where()} away, {REJOIN}"
         ) from error
 
@@ -98,7 +98,7 @@ def store(disk: Disk, marker: Marker) -> None:
     finally:
         file.close()
     try:
-        disk.rename(_UNFINISHED, _NAME)
+        disk.rename(_UNFINISHED, STATUS_FILE)
         disk.sync_names()
     except OSError as error:
         raise SyncFailed(f"a rename failed in {disk.where()}: {error}") from error
@@ -117,7 +117,7 @@ def counts(folder: Path) -> bool:
 
 def is_of_several(folder: Path) -> bool:
     """Whether a node of a multi-node cluster has stored its log in this directory."""
-    return (folder / _NAME).exists() or any(folder.glob("*.segment"))
+    return (folder / STATUS_FILE).exists() or any(folder.glob("*.segment"))
 
 
 def _check(fields: object) -> int:

@@ -9,8 +9,10 @@ relies on it:
   or acknowledge entries. It sends `progress` instead, which lets the leader continue with entries or a snapshot, but
   never counts towards a majority.
 - *Voter*: the node may do everything that Raft allows. (`voter_set.py` decides separately whether such a node is merely
-  a learner.) A directory that has a history (a term, or entries) but no status file belongs to a voter of an older
-  version.
+  a learner.)
+
+Every released version stores the status before the node has a history (a term, or entries). A directory that has a
+history but no status file is therefore incomplete, and is refused: its node may still have been joining.
 
 Both ends begin each connection with a `standing` message. An older peer sends none, and is treated as a voter with a
 history.
@@ -96,7 +98,7 @@ from ..log import REJOIN
 from ..network.messages import NONCE_BYTES, Message
 from ..storage.disk import Disk
 from ..storage.log_entries import Entry
-from .status_file import Marker, VoterStatusRefused, load, store
+from .status_file import STATUS_FILE, Marker, VoterStatusRefused, load, store
 from .voter_set import VoterSet
 
 JOINED: Final = 4
@@ -174,12 +176,13 @@ def at_start(
             f"--rejoin is for a node whose disk is lost, but {disk.where()} is not empty. Start the node without "
             "--rejoin or, if its data is unusable, move the directory away first. Nothing was changed"
         )
-    if found is None:
-        found = (
-            Marker(node=node, voter=True, since=None)
-            if has_history
-            else Marker(node=node, voter=False, nonce=nonce, rejoin=rejoin)
+    if found is None and has_history:
+        raise VoterStatusRefused(
+            f"{disk.where(STATUS_FILE)} is missing, so it is unknown whether this node may vote. If the directory is "
+            f"an incomplete copy, copy it again. Otherwise move {disk.where()} away, {REJOIN}. Nothing was changed"
         )
+    if found is None:
+        found = Marker(node=node, voter=False, nonce=nonce, rejoin=rejoin)
     elif rejoin and not found.rejoin:
         found = replace(found, rejoin=True)
     if found.voter and found.since is None:

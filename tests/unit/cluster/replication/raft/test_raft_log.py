@@ -23,6 +23,7 @@ from outlast.cluster.replication.raft.raft_log import RaftLog
 from outlast.cluster.replication.settings import RaftSettings
 from outlast.cluster.replication.storage.journal import JournalSettings
 from outlast.cluster.replication.storage.segments import SegmentSettings
+from outlast.cluster.replication.voters.status_file import Marker, store
 from tests.simulation.pumps import ManualPump, instant_journal
 from tests.simulation.replicas import NODES, Cluster
 from tests.support.recorder import Recorder
@@ -30,9 +31,16 @@ from tests.support.waiting import eventually
 from tests.unit.cluster.replication.alone import Alone, ByHand, alone
 
 
-def of_a_voter() -> RaftJournal:
-    """A log that has entries, and no standing beside it: software that knew none has left it."""
+def voters_journal() -> RaftJournal:
+    """An empty journal in the directory of the voter n1. The caller adds the entries."""
     journal = instant_journal()
+    store(journal.disk, Marker(node="n1", voter=True))
+    return journal
+
+
+def of_a_voter() -> RaftJournal:
+    """A voter's journal with two entries."""
+    journal = voters_journal()
     journal.add(b"\1", 1, 0)
     journal.add(b"\1", 2, 0)
     return journal
@@ -253,7 +261,7 @@ def test_a_dead_leaders_successor_does_not_wait_for_the_timeout(monkeypatch: pyt
 
 @pytest.mark.parametrize(("entries", "campaigns"), [(50, True), (5000, False)])
 def test_a_node_with_a_backlog_lets_others_campaign_first(entries: int, campaigns: bool) -> None:
-    journal = instant_journal()
+    journal = voters_journal()
     journal.add(b"\1", 1, 0)
     for index in range(2, entries + 2):
         journal.add(b"\0x", index, 1)
@@ -274,7 +282,7 @@ def test_a_node_with_a_backlog_lets_others_campaign_first(entries: int, campaign
 
 def test_entries_that_wait_for_the_next_tick_are_not_a_backlog() -> None:
     """At a high rate more is committed between two ticks than a backlog has."""
-    journal = instant_journal()
+    journal = voters_journal()
     journal.add(b"\1", 1, 0)
     for index in range(2, 502):
         journal.add(b"\0x", index, 1)
@@ -499,7 +507,7 @@ def test_a_stale_rejection_does_not_move_the_next_index_forward() -> None:
 
 
 def test_a_long_log_is_replayed_in_slices_and_heartbeats_are_answered_meanwhile() -> None:
-    journal = instant_journal()
+    journal = voters_journal()
     journal.add(b"\1", 1, 0)
     for index in range(2, 5002):
         journal.add(b"\0x", index, 1)
@@ -519,7 +527,7 @@ def test_a_long_log_is_replayed_in_slices_and_heartbeats_are_answered_meanwhile(
 
 
 def test_a_follower_applies_in_batches_but_at_once_when_its_leader_is_gone() -> None:
-    journal = instant_journal()
+    journal = voters_journal()
     journal.add(b"\1", 1, 0)
     for index in range(2, 52):
         journal.add(b"\0x", index, 1)
@@ -548,7 +556,7 @@ def test_a_follower_applies_in_batches_but_at_once_when_its_leader_is_gone() -> 
 
 def test_large_commands_make_small_slices() -> None:
     """A command holds many things to do; a node that is busy with a thousand of them votes for nobody meanwhile."""
-    journal = instant_journal()
+    journal = voters_journal()
     journal.add(b"\1", 1, 0)
     for index in range(2, 62):
         journal.add(b"\0" + bytes(999), index, 1)

@@ -6,6 +6,7 @@ import random
 import re
 import struct
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 
@@ -184,9 +185,63 @@ def test_a_write_cut_short_anywhere_is_a_torn_end() -> None:
         trial = disk.copy()
         trial.put(name, content[:cut] + bytes(len(content) - cut))
         assert opened(trial).last_index == 1
-        trial = disk.copy()
+
+
+def test_a_file_that_ends_within_an_unsynced_extension_is_a_torn_end() -> None:
+    disk = SimulatedDisk(random.Random(1))
+    journal = opened(disk)
+    journal.append(b"first", 1, 1)
+    journal.sync_now()
+    (name,) = disk.names()
+    before = disk.content(name)
+    journal.append(b"x" * 9000, 2, 1)
+    journal.sync_now()
+    # The power failed during the sync, so the header was not updated.
+    content = before[:HEADER_BYTES] + disk.content(name)[HEADER_BYTES:]
+    for cut in range(len(before), 9000, 128):
+        trial = SimulatedDisk(random.Random(1))
         trial.put(name, content[:cut])
         assert opened(trial).last_index == 1
+
+
+def as_an_older_version_wrote_it(disk: SimulatedDisk) -> None:
+    """Clear the header fields that older versions do not write."""
+    for name in disk.names():
+        content = disk.content(name)
+        header = replace(records.decode_header(content), synced_bytes=0, has_successor=False)
+        disk.put(name, records.encode_header(header) + content[HEADER_BYTES:])
+
+
+@pytest.mark.parametrize("upgraded", [False, True])
+def test_a_segment_that_was_cut_short_is_refused(upgraded: bool) -> None:
+    settings = JournalSettings(segments=SegmentSettings(preallocate_bytes=8192))
+    disk = SimulatedDisk(random.Random(1))
+    journal = opened(disk, settings)
+    for index in range(1, 30):
+        if upgraded and index == 29:
+            journal.close()
+            as_an_older_version_wrote_it(disk)
+            journal = opened(disk, settings)
+        journal.append(b"x" * 700, index, 1)
+        journal.sync_now()
+    (name,) = disk.names()
+    content = disk.content(name)
+    end = records.end_of_data(content)
+    for cut in (*range(HEADER_BYTES, end, SECTOR_BYTES), *range(HEADER_BYTES, end, 745), 1628, end - 1):
+        trial = SimulatedDisk(random.Random(1))
+        trial.put(name, content[:cut])
+        with pytest.raises(JournalCorrupt, match=f"damaged at byte {cut}: the file was cut short"):
+            opened(trial, settings)
+        assert trial.content(name) == content[:cut]
+
+
+def test_an_older_versions_segment_is_refused_if_its_first_block_is_incomplete() -> None:
+    disk, _ = written(closed=True)
+    as_an_older_version_wrote_it(disk)
+    name = disk.names()[-1]
+    disk.put(name, disk.content(name)[:1628])
+    with pytest.raises(JournalCorrupt, match="the file was cut short; it had at least 4096 bytes"):
+        opened(disk)
 
 
 def test_a_record_that_is_proved_to_be_synced_is_never_truncated() -> None:
@@ -224,6 +279,19 @@ def test_a_missing_segment_is_refused() -> None:
         trial.remove(name)
         with pytest.raises(JournalCorrupt, match="should come before it, and is missing"):
             opened(trial)
+
+
+@pytest.mark.parametrize("upgraded", [False, True])
+def test_a_missing_newest_segment_is_refused(upgraded: bool) -> None:
+    disk, amounts_to = written(closed=True)
+    if upgraded:
+        as_an_older_version_wrote_it(disk)
+        assert known(opened(disk)) == amounts_to
+        disk.kill()
+    count = len(names(disk))
+    disk.remove(names(disk)[-1])
+    with pytest.raises(JournalCorrupt, match=f"segment {count} should come after it, and is missing"):
+        opened(disk)
 
 
 def test_missing_first_segments_are_refused_if_they_are_needed() -> None:
@@ -368,7 +436,7 @@ def test_numbers_of_64_bits() -> None:
     far = 2**40
     state = JournalState(base=far - 5, last=far - 6, term=2**41, vote="n2", commit=0)
     header = SegmentHeader(journal_id=JOURNAL_ID, sequence=2**36, first_number=2**42, state=state)
-    disk.put(f"{2**36:016x}.segment", records.encode_header(header))
+    disk.put(f"{2**36:016x}.segment", records.encode_header(header).ljust(4096, b"\0"))
     journal = opened(disk)
     for index in range(far, far + 100):
         journal.append(bytes(200), index, 2**41)

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -120,6 +121,19 @@ class ForgetsTheVoteInNewSegments(Segments):
             self._state = durable
 
 
+class RecordsTheSizeBeforeTheSync(Segments):
+    def _allocate(self, end: int) -> None:
+        super()._allocate(end)
+        self._file.write(0, records.encode_header(replace(self._segments[-1].header, synced_bytes=self._allocated)))
+
+
+class RecordsASuccessorBeforeItExists(Segments):
+    def _begin(self, sequence: int) -> None:
+        if self._segments:
+            self._file.write(0, records.encode_header(replace(self._segments[-1].header, has_successor=True)))
+        super()._begin(sequence)
+
+
 class DoesNotRecordTruncation(DurableJournal):
     def truncate(self, index: int) -> None:
         self._log.truncate(index)
@@ -157,8 +171,12 @@ SEGMENTS = [
     DropsTheNewestFirst,
     NamesASegmentBeforeItIsSynced,
     ForgetsTheVoteInNewSegments,
+    RecordsTheSizeBeforeTheSync,
+    RecordsASuccessorBeforeItExists,
 ]
 JOURNALS = [DoesNotRecordTruncation, CountsReplacedEntriesAsDurable, ResetsInThreeSteps]
+FIRST_SEED: dict[type, int] = {LeavesTheTornEnd: 1749}
+"""Where the search starts for a variant that few seeds catch. A search from 0 would take a minute."""
 
 
 @pytest.mark.tools
@@ -167,7 +185,8 @@ def test_a_bad_journal_is_caught(bad: type) -> None:
     journal_type = bad
     if issubclass(bad, Segments):
         journal_type = type("Bad", (DurableJournal,), {"_segments_type": bad})
-    for seed in range(3000):
+    first = FIRST_SEED.get(bad, 0)
+    for seed in range(first, first + 3000):
         try:
             live(seed, journal_type)
         except (Violation, JournalRefused):

@@ -108,7 +108,8 @@ def test_a_new_directory_is_empty_and_keeps_its_nonce(disk: SimulatedDisk) -> No
     assert begin(disk, has_log=True, has_history=True, nonce=OTHER) == EMPTY
 
 
-def test_a_directory_of_an_older_version_belongs_to_a_voter(disk: SimulatedDisk) -> None:
+def test_a_directory_of_an_older_version_gets_an_incarnation_and_members(disk: SimulatedDisk) -> None:
+    store(disk, Marker(node="n1", voter=True, since=None))
     assert begin(disk, has_log=True, has_history=True).voter
     assert load(disk) == Marker(node="n1", voter=True, since=9, members=THREE)
 
@@ -127,6 +128,8 @@ def test_a_waiting_node_may_be_restarted_with_rejoin(disk: SimulatedDisk) -> Non
 @pytest.mark.parametrize(
     ("marker", "has_log", "has_history", "rejoin", "says"),
     [
+        (None, True, True, False, "/simulated/standing is missing"),
+        (None, False, True, False, "/simulated/standing is missing"),
         (None, True, True, True, "is not empty. Start the node without --rejoin"),
         (VOTER, True, True, True, "is not empty. Start the node without --rejoin"),
         (VOTER, True, False, True, "is not empty. Start the node without --rejoin"),
