@@ -455,13 +455,13 @@ VARIANTS: Mapping[str, Variant] = {
         often=("isolate", "cut", "isolate", "slow network"),
     ),
     "acknowledges before the sync": Variant(
-        first=4,
+        first=1,
         classes=Classes(log=HastyRaftLog),
         caught_by=("leader completeness", "same history"),
         often=(blackout_on_slow_disks,),
     ),
     "a leader counts itself before its sync": Variant(
-        first=4,
+        first=0,
         classes=Classes(log=VainRaftLog),
         caught_by=("leader completeness",),
         often=(leader_forgets_alone, leader_forgets_alone),
@@ -473,7 +473,7 @@ VARIANTS: Mapping[str, Variant] = {
         often=(blackout_in_an_election, blackout_in_an_election),
     ),
     "compaction in place": Variant(
-        first=7,
+        first=1,
         classes=Classes(journal=CompactsInPlace),
         caught_by=("defect",),
         often=("power cut", "snapshot", "blackout"),
@@ -506,13 +506,13 @@ VARIANTS: Mapping[str, Variant] = {
         first=4, naming=True, classes=Classes(node=_node(_driver_type=TrustsADeferredSeal)), caught_by=("atomicity",)
     ),
     "the floor rises above decided transactions": Variant(
-        classes=Classes(node=_node(_driver_type=OnlyUndecidedHoldTheFloor)), caught_by=("floors",)
+        first=1, classes=Classes(node=_node(_driver_type=OnlyUndecidedHoldTheFloor)), caught_by=("floors",)
     ),
     "a leader waits for no upgrade": Variant(
         first=8, classes=Classes(node=_node(_driver_type=WaitsForNobody)), caught_by=("levels",)
     ),
     "recovered, and nobody is asked": Variant(
-        first=24,
+        first=4,
         classes=Classes(node=_node(_ledger_type=AsksNobody)),
         caught_by=("outcomes",),
         disaster=True,
@@ -524,7 +524,7 @@ VARIANTS: Mapping[str, Variant] = {
         often=("kill", "isolate"),
     ),
     "keys are not in snapshots": Variant(
-        first=1,
+        first=12,
         classes=Classes(node=_node(_ledger_type=SnapshotsWithoutKeys)),
         caught_by=("keys",),
         often=("kill", "restart", "snapshot", "slow network"),
@@ -533,7 +533,7 @@ VARIANTS: Mapping[str, Variant] = {
         classes=Classes(node=_node(_ledger_type=JudgesKeysEarly)), caught_by=("keys",), often=("isolate", "kill")
     ),
     "no tombstones": Variant(
-        first=34,
+        first=53,
         classes=Classes(bank=NoTombstones),
         caught_by=("locks",),
         often=(refused_while_late, refused_while_late),
@@ -563,7 +563,7 @@ VARIANTS: Mapping[str, Variant] = {
         sagas=True,
     ),
     "unanswered work counts as never sent": Variant(
-        first=7,
+        first=1,
         classes=Classes(node=_node(_driver_type=TakesSilenceForUnsent)),
         caught_by=("sagas undone",),
         often=("mute", "mute"),
@@ -573,7 +573,7 @@ VARIANTS: Mapping[str, Variant] = {
         first=12, classes=Classes(saga=GuessesThePivot), caught_by=("pivots",), often=("mute", "mute"), sagas=True
     ),
     "all is undone at once": Variant(
-        first=2,
+        first=7,
         classes=Classes(saga=UndoesAllAtOnce),
         caught_by=("sagas in order",),
         often=("refuses", "refuses"),
@@ -593,7 +593,7 @@ VARIANTS: Mapping[str, Variant] = {
         first=2, classes=Classes(node=_node(_driver_type=ListsTooFew)), caught_by=("lists of open sagas",), sagas=True
     ),
     "recovered, and no steps are known": Variant(
-        first=8, classes=Classes(bank=KeepsSilent), caught_by=("sagas done",), disaster=True, sagas=True
+        first=6, classes=Classes(bank=KeepsSilent), caught_by=("sagas done",), disaster=True, sagas=True
     ),
     "an undo of nothing": Variant(
         first=9,
