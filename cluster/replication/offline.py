@@ -6,8 +6,10 @@ entries up to the commit index that the journal records periodically. That omits
 last moments, and a restore has to ask the participants for later decisions anyway.
 """
 
+import shutil
+import tempfile
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -16,6 +18,8 @@ from .raft.snapshot import Snapshots, recover
 from .solo import TERM_FILE, SoloLogBroken, checked
 from .solo_file import parse
 from .storage.disk import RealDisk
+from .storage.journal import JournalSettings
+from .storage.segments import JournalCorrupt, SegmentSettings
 from .storage.term import TermFile, TermFileBroken
 from .voters.status_file import LOG_OF_ONE, load
 from .voters.voter_status import members_of
@@ -46,7 +50,7 @@ class Offline:
     voter: False if the node was still joining after it started with an empty disk.
     members: the ids of the voters; empty if the directory does not record them.
     named: whether a log entry lists the voters, in which case they may have changed since the cluster was founded.
-    damaged: whether a single node would refuse to start from this directory. `last` then counts only readable entries.
+    damaged: whether the node would refuse to start from this directory. `last` then counts only readable entries.
     """
 
     committed: int
@@ -72,7 +76,26 @@ def read_committed(folder: Path, machine: Readable) -> Offline:
     """
     if (folder / LOG_OF_ONE).exists():
         return _read_single(folder, machine)
-    return committed_of(file_journal(folder)(), machine)
+    try:
+        journal = file_journal(folder)()
+    except JournalCorrupt as damage:
+        return _read_without_end(folder, machine, damage)
+    return committed_of(journal, machine)
+
+
+def _read_without_end(folder: Path, machine: Readable, damage: JournalCorrupt) -> Offline:
+    """Read a journal whose end is lost, or raise `damage` if the journal is damaged in another way.
+
+    Opening a journal repairs it. This reads a copy, so that the node still refuses to start from the original.
+    """
+    settings = JournalSettings(segments=SegmentSettings(accepts_lost_end=True))
+    with tempfile.TemporaryDirectory(prefix="outlast-recover-") as scratch:
+        copy = shutil.copytree(folder, Path(scratch) / "log")
+        try:
+            journal = file_journal(copy, settings)()
+        except JournalCorrupt:
+            raise damage from None  # it names the original file
+        return replace(committed_of(journal, machine), damaged=True)
 
 
 def _read_single(folder: Path, machine: Readable) -> Offline:
@@ -121,6 +144,7 @@ def committed_of(journal: RaftJournal, machine: Readable) -> Offline:
             voter=marker is None or marker.voter,
             members=voter_set.nodes,
             named=voter_set.since > 0,
+            damaged=marker is None,
         )
     finally:
         journal.close()

@@ -85,6 +85,8 @@ class SegmentSettings:
     """A segment takes no further batch once it holds this many bytes."""
     preallocate_bytes: int = 4 * 1024 * 1024
     """How much space is preallocated, if the disk has plenty."""
+    accepts_lost_end: bool = False
+    """Whether to open a journal whose newest segment is missing or cut short. This is safe only for a recovery."""
 
     def __post_init__(self) -> None:
         assert HEADER_BYTES < self.segment_bytes < 2**31
@@ -330,7 +332,8 @@ class Segments:
                 end, batch_start = self._read_segment(name, content, before)
                 before = name, end
                 if name == names[-1]:
-                    self._check_newest(len(content))
+                    if not self._settings.accepts_lost_end:
+                        self._check_newest(len(content))
                     self._check_reach(names[0])
                     self._repair(name, file, content, end, batch_start)
                     self._record_successor()  # an older version or a crash may have omitted this

@@ -313,3 +313,20 @@ async def test_recovery_from_the_configuration_of_one_node(
     assert main(["backup", "--verify", str(tmp_path / copy)]) == 0
     assert await asyncio.to_thread(main, words) == 1
     assert "nothing to recover from" in capsys.readouterr().err
+
+
+async def test_a_log_that_was_cut_short_can_be_recovered_but_is_no_part_of_a_majority(folders) -> None:
+    cut, intact, unknown = folders
+    (segment,) = (cut.data / "log").glob("*.segment")
+    kept = segment.read_bytes().rstrip(b"\0")[:-3]
+    segment.write_bytes(kept)
+    (unknown.data / "log" / "standing").unlink()
+    remains = [await asyncio.to_thread(examine, config) for config in (cut, intact, unknown)]
+    assert [each.log.damaged for each in remains] == [True, False, True]
+    assert choose(remains, 3).log.committed == remains[1].log.committed
+    assert choose(remains[:1], 3) is remains[0]
+    assert "its directory is damaged" in remains[0].describe()
+    assert segment.read_bytes() == kept
+
+    segment.write_bytes(b"X" + kept[1:])
+    assert f"{segment} is damaged" in (await asyncio.to_thread(examine, cut)).trouble
