@@ -21,6 +21,7 @@ from .leader.metrics import Metrics
 from .leader.requests import Requests
 from .ledger.ledger import Ledger
 from .restore.inquiry import Inquiry
+from .restore.reused_name import NameCheck
 from .telemetry.process_metrics import CertificateExpiry
 from .tls import Tls
 
@@ -85,6 +86,7 @@ class Node:
             tls=tls.participants,
             token_for=credentials.participant_token,
         )
+        self.name_check = NameCheck(config, self.ledger, self.driver.leadership, self.inquiry.questions)
         parts = Parts(
             config=config,
             credentials=credentials,
@@ -94,6 +96,7 @@ class Node:
             log=log,
             clock=clock,
             inquiry=self.inquiry,
+            name_check=self.name_check,
             relay=Relay(config=config, waiters=self.driver.waiters, log=log, clock=clock, tls=tls.api_client),
         )
         self.api = Api(parts, metrics=self._metrics, rng=self._rng, trial=trial)
@@ -113,6 +116,7 @@ class Node:
         """Release everything after `start` has failed. No client has been promised anything yet."""
         await self._server.stop()
         await self.api.close()
+        await self.name_check.stop()
         await self.inquiry.stop()
         await self.driver.stop()
 
@@ -126,5 +130,6 @@ class Node:
         # Wait for requests in progress. They are answered when the new leader's decisions reach this node's ledger.
         await self._server.stop()
         await self.api.close()
+        await self.name_check.stop()
         await self.inquiry.stop()
         await self.driver.stop()

@@ -504,6 +504,9 @@ class Requests:
         match knowledge:
             case Knowledge.COMMITTED:
                 return Decision.COMMIT
+            case Knowledge.ABORTED if self._ledger.is_fresh:
+                # The gid can only come from an earlier cluster with this name, which may have committed it.
+                raise NotFound(f"{gid} is unknown: this cluster has never had a transaction")
             case Knowledge.ABORTED:
                 return Decision.ABORT
             case Knowledge.UNDECIDED:

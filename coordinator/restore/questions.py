@@ -1,4 +1,4 @@
-"""Queries participants for their records after a restore, and validates the responses, which may end up in the log."""
+"""Queries participants for their records, and validates the responses, which may end up in the log."""
 
 import asyncio
 import ssl
@@ -34,6 +34,10 @@ class NoAnswer(Exception):
     def __init__(self, text: str, status: int | None = None) -> None:
         super().__init__(text)
         self.status = status
+
+
+class NoResponse(NoAnswer):
+    """The participant could not be reached, or did not respond in time."""
 
 
 class ListedBranch(NamedTuple):
@@ -152,9 +156,9 @@ class ParticipantQueries:
                 if response.status != 200 and (told is None or response.status != 409):  # 409 is an answer, too
                     raise NoAnswer(_cause(raw) or f"status {response.status} to {what}", response.status)
         except TimeoutError as error:
-            raise NoAnswer(f"no answer within {within_s:g} s") from error
+            raise NoResponse(f"no answer within {within_s:g} s") from error
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise NoAnswer(f"no answer: {why_unanswered(error)}") from error
+            raise NoResponse(f"no answer: {why_unanswered(error)}") from error
         return _object(raw, what)
 
     def _connected(self) -> aiohttp.ClientSession:

@@ -104,12 +104,16 @@ def saying(answer: object, status: int = 200) -> Rule:
 
 @dataclass(slots=True, eq=False)
 class ScriptedParticipant:
-    """Listens while its context is open. `rule` may be changed at any time; `heard` is in order of arrival."""
+    """Listens while its context is open. `rule` may be changed at any time; `heard` is in order of arrival.
+
+    hears_name_check: pass on the query that precedes a leader's first transaction, instead of answering it with 404.
+    """
 
     rule: Rule = honest
     port: int = field(default_factory=lambda: free_ports(1)[0])
     heard: list[Heard] = field(default_factory=list)
     connections: int = 0
+    hears_name_check: bool = False
     _server: asyncio.Server | None = None
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
     _streams: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = field(default_factory=list)
@@ -176,6 +180,9 @@ class ScriptedParticipant:
         try:
             while True:
                 heard = await _request(reader, connection)
+                if not self.hears_name_check and "/branches?gid=" in heard.path and "&gid=" in heard.path:
+                    writer.write(http(404, close=True))
+                    return
                 self.heard.append(heard)
                 answer = self.rule(heard)
                 if answer is not None and not isinstance(answer, bytes):

@@ -14,6 +14,7 @@ from ...leader.driver import Driver
 from ...leader.requests import Requests
 from ...ledger.ledger import Ledger
 from ...restore.inquiry import Inquiry
+from ...restore.reused_name import NameCheck
 from ...serving.large_work import aside
 from ..exchange import Request
 from ..parsing.requests import json_object
@@ -35,6 +36,7 @@ class Parts:
     log: ReplicatedLog
     clock: Clock
     inquiry: Inquiry
+    name_check: NameCheck
     relay: Relay
 
 
@@ -51,6 +53,7 @@ class RouteGroup:
         self._log = parts.log
         self._clock = parts.clock
         self._inquiry = parts.inquiry
+        self._name_check = parts.name_check
         self._relay = parts.relay
 
     async def _read(self, request: Request, checked: Callable[[dict[str, Any]], _T]) -> _T:

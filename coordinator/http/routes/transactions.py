@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from ...callers import Role
-from ...errors import BadRequest, NoLeader, NotFound, NotLeader, OutcomeUnknown, Unprocessable
+from ...errors import BadRequest, Conflict, NoLeader, NotFound, NotLeader, OutcomeUnknown, Unprocessable
 from ...leader.requests import ANSWERS_WITHIN_S, HELD_AT_MOST_S
 from ...leader.waiting import Awaited, Waiting
 from ...ledger.generated_keys import given
@@ -118,6 +118,11 @@ class Transactions(RouteGroup):
         """Begin the transaction, if this node is the leader."""
         new = submission.attempt(leading=self._driver.leading)
         try:
+            await self._name_check.require_unused([plan.participant for plan in new.branches] or new.named)
+        except Conflict:
+            if new.key is None or self._ledger.holder(new.key) is None:  # a retry still gets its transaction
+                raise
+        try:
             return await self._requests.submit(new)
         except OutcomeUnknown as error:
             error.repeatable = new.key is not None
@@ -130,6 +135,7 @@ class Transactions(RouteGroup):
 
         async def here() -> HttpResponse:
             self._require_access(request, gid)
+            await self._name_check.require_unused([participant])
             enlist = partial(self._requests.enlist, gid, branch, participant)
             return self._application_transaction(await self._requests.admitted(enlist, within_s=wait_s / 2))
 

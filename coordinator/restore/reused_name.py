@@ -1,0 +1,191 @@
+"""Refuses transactions whose participant has served an earlier cluster with the same name.
+
+A cluster that starts again on empty data directories issues the same gids again. A participant would take a new prepare
+for a duplicate, and answer it from the earlier transaction's record without doing the work. So before a leader first
+uses a participant in its epoch, it asks for the participant's records, and looks for something that this cluster cannot
+have sent:
+
+    the cluster has never had a transaction   any epoch, and any gid of this cluster's name
+    otherwise                                 a gid of the current epoch that the cluster has not issued yet
+
+Only gids of the current epoch can collide, and the next leader checks again. Both rules compare with the whole ledger,
+so they also hold for participants that share a database. No gid is issued for a refused transaction, so a new cluster
+stays empty, and reaches the same conclusion after a restart.
+
+A participant that does not respond is used unchecked, because it may be down when a transaction is submitted.
+"""
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from dataclasses import dataclass
+from math import inf
+from typing import Any, Final
+
+from ..config import NodeConfig
+from ..errors import Conflict, NotLeader, OutlastError
+from ..leader.leadership import OwnLeadership
+from ..ledger.ledger import Ledger
+from ..ledger.lost_range import first_of
+from ..ledger.verdicts import Participant
+from ..protocol.messages import Gid
+from ..reading.json_text import whole
+from .questions import NoAnswer, NoResponse, ParticipantQueries
+
+_log = logging.getLogger(__name__)
+
+WAIT_S: Final = 1.0
+"""How long transactions wait for a participant's response. They wait that long only once for each participant."""
+
+RETRY_S: Final = 0.1
+"""The shortest time between two queries to one participant."""
+
+_GIDS_ASKED: Final = 50
+"""How many of the next gids a participant is asked about. Outlast's own participants accept up to 100."""
+
+_TEMPORARY: Final = frozenset({401, 502, 503, 504})
+"""After any other error status, the participant is taken not to support the query."""
+
+
+@dataclass(slots=True, eq=False)
+class _Check:
+    """The check of one participant in one epoch. Times are on the loop's clock.
+
+    passed: the participant has responded, and nothing was found.
+    evidence: the trace of another cluster in its last response.
+    is_suspect: a response seems to contain such a trace, but this node has not yet confirmed that it is the leader.
+    is_slow: a query has taken longer than `WAIT_S`, so transactions do not wait for further ones.
+    """
+
+    url: str
+    epoch: int
+    passed: bool = False
+    evidence: str | None = None
+    is_suspect: bool = False
+    is_slow: bool = False
+    query: asyncio.Task[None] | None = None
+    asked_at: float = -inf
+
+
+class NameCheck:
+    """Checks each participant once in each epoch that this node leads. Use it only on the event loop's thread."""
+
+    def __init__(
+        self, config: NodeConfig, ledger: Ledger, leadership: OwnLeadership, questions: ParticipantQueries
+    ) -> None:
+        self._is_restored = config.generation > 1
+        """Also true while the cluster waits for its backup."""
+        self._ledger = ledger
+        self._leadership = leadership
+        self._questions = questions
+        self._checks: dict[str, _Check] = {}
+        self._queries: set[asyncio.Task[None]] = set()
+
+    async def stop(self) -> None:
+        """Cancel the queries in progress."""
+        for query in self._queries:
+            query.cancel()
+        await asyncio.gather(*self._queries, return_exceptions=True)
+
+    async def require_unused(self, names: Iterable[str]) -> None:
+        """Raise `Conflict` if one of these participants has served another cluster with this name, or `NotLeader`."""
+        epoch = self._leadership.epoch
+        if epoch is None or self._is_restored or self._ledger.epoch_base:
+            return  # a restored cluster expects earlier records, and `inquiry.py` checks that it outranks them
+        checks = self._not_passed(names, epoch)
+        if self._ledger.is_fresh:
+            # A transaction at any participant would take a gid that an in-doubt branch elsewhere may ask about.
+            checks |= self._not_passed([name for name, each in self._checks.items() if each.evidence], epoch)
+        if not checks:
+            return
+        for name, check in checks.items():
+            self._ask(self._ledger.participants[name], check)
+        if awaited := [each.query for each in checks.values() if each.query is not None and not each.is_slow]:
+            _, late = await asyncio.wait(awaited, timeout=WAIT_S)
+            for check in checks.values():
+                check.is_slow |= check.query in late
+        for name, check in checks.items():
+            if check.evidence is not None:
+                raise Conflict(f"{self._explain(name, check.evidence)}; nothing was done", code="cluster_name_reused")
+        if any(check.is_suspect for check in checks.values()):
+            raise NotLeader("a participant may have heard from a newer leader; nothing was done")
+
+    def _not_passed(self, names: Iterable[str], epoch: int) -> dict[str, _Check]:
+        found = {}
+        for name in names:
+            participant, check = self._ledger.participants.get(name), self._checks.get(name)
+            if participant is None:
+                continue  # the ledger rejects the transaction
+            if check is None or check.epoch != epoch or check.url != participant.url:
+                check = self._checks[name] = _Check(participant.url, epoch)
+            if not check.passed:
+                found[name] = check
+        return found
+
+    def _ask(self, participant: Participant, check: _Check) -> None:
+        """Start a query, unless one is in progress or very recent."""
+        loop = asyncio.get_running_loop()
+        if check.query is not None or loop.time() < check.asked_at + RETRY_S:
+            return
+
+        def ended(query: asyncio.Task[None]) -> None:
+            check.query = None
+            self._queries.discard(query)
+            if not query.cancelled() and (error := query.exception()) is not None:
+                _log.critical("unhandled exception while checking participant %s", participant.name, exc_info=error)
+
+        check.query, check.asked_at = loop.create_task(self._query(participant, check)), loop.time()
+        check.query.add_done_callback(ended)
+        self._queries.add(check.query)
+
+    async def _query(self, participant: Participant, check: _Check) -> None:
+        first = self._next_number()
+        gids = "&".join(f"gid={Gid.of_number(self._ledger.cluster, first + each)}" for each in range(_GIDS_ASKED))
+        try:
+            body = await self._questions.get(participant, f"/branches?{gids}")
+            evidence = self._evidence(body)
+        except NoAnswer as error:
+            if not isinstance(error, NoResponse) and error.status not in _TEMPORARY:
+                check.passed, check.evidence, check.is_suspect = True, None, False
+            return
+        if evidence is not None:
+            check.is_suspect = True
+            try:
+                # The records may come from this node's own successor: a deposed leader gets no notice.
+                await self._leadership.barrier()
+            except OutlastError:
+                return  # the next transaction asks again
+            evidence = self._evidence(body)
+        if evidence is not None and check.evidence is None:
+            _log.error("ALARM: %s", self._explain(participant.name, evidence))
+        check.passed, check.evidence, check.is_suspect = evidence is None, evidence, False
+
+    def _next_number(self) -> int:
+        """The lowest number of the current epoch that has not been issued."""
+        newest = self._ledger.newest()
+        return max(first_of(self._ledger.epoch), self._ledger.floor + 1, 0 if newest is None else newest.number + 1)
+
+    def _evidence(self, body: dict[str, Any]) -> str | None:
+        """Describe what a response contains that this cluster has not sent, if anything. Raises `NoAnswer`."""
+        ledger, epoch = self._ledger, whole(body.get("epoch")) or 0
+        if ledger.is_fresh and epoch > 0:
+            return f"it has heard from epoch {epoch}, but this cluster has never had a transaction"
+        if epoch > ledger.epoch:
+            return None  # the participant rejects all work of this epoch, and `delivery.py` reports why
+        ended = body.get("ended")
+        texts = [row.gid for row in self._questions.rows(body)]
+        texts += [body.get("floor") or "", *(ended if isinstance(ended, list) else ())]
+        for text in texts:
+            gid = ledger.own_gid(text) if isinstance(text, str) else None
+            if gid is not None and (
+                ledger.is_fresh or (gid.epoch == ledger.epoch and gid.number >= self._next_number())
+            ):
+                return f"it knows the transaction {gid}, which this cluster has never begun"
+        return None
+
+    def _explain(self, name: str, evidence: str) -> str:
+        return (
+            f"participant {name} has served another cluster named {self._ledger.cluster}: {evidence}. It would mistake "
+            "new transactions for that cluster's. If this cluster has lost its data directories, put them back or "
+            "restore a backup; otherwise give this cluster another name (`outlast help BACKUP`)"
+        )
