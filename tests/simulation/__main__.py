@@ -60,8 +60,8 @@ STRAINED = Variant(classes=Classes(), caught_by=(), strain=True)
 CHANGING = Variant(classes=Classes(), caught_by=(), sagas=None)
 """Nothing is wrong, and the members change in every run."""
 
-NAMING = Variant(classes=Classes(), caught_by=(), sagas=None, naming=True)
-"""The production code, with applications that name their participants."""
+NAMING = Variant(classes=Classes(checks_name=True), caught_by=(), sagas=None, naming=True)
+"""The production code, with applications that name their participants, and the check for a reused cluster name."""
 
 VARIANT_SEEDS = 400
 """A known-bad variant must be caught within so many."""

@@ -33,6 +33,7 @@ from outlast.coordinator.node import Node
 from outlast.coordinator.protocol.entries import Begun, Opened
 from outlast.coordinator.protocol.registry import PROTOCOLS, SAGA
 from outlast.coordinator.protocol.saga import Saga
+from outlast.coordinator.restore.reused_name import NameCheck
 from outlast.participants.server import Participant
 from outlast.participants.settings import ServerSettings
 from tests.simulation.applications import Application
@@ -77,6 +78,8 @@ class Classes:
     injector: type[Injector] = Injector
     recovery: type[Recovery] = Recovery
     saga: type[Saga] = Saga
+    checks_name: bool = False
+    """Whether leaders check for a reused cluster name. The extra queries would change the runs of all recorded seeds."""
 
 
 @dataclass(kw_only=True)
@@ -580,12 +583,19 @@ def _ruled_by(saga: Saga) -> Iterator[None]:
         yield
 
 
+async def _unchecked(_self: NameCheck, _names: object) -> None:
+    """Accept every participant without a query."""
+
+
 def simulate(seed: int, plan: Plan, classes: Classes | None = None, *, tracing: bool = False) -> Report:
     """One run."""
     classes = classes or Classes()
     world = World(seed, plan, classes, tracing=tracing)
     loop = world.loop
-    with libraries_live_in(loop, seed), _ruled_by(classes.saga()), Log(world):
+    name_check = patch.object(
+        NameCheck, "require_unused", NameCheck.require_unused if classes.checks_name else _unchecked
+    )
+    with libraries_live_in(loop, seed), _ruled_by(classes.saga()), name_check, Log(world):
         try:
             loop.run_until_complete(world.run())
         except Exception as error:  # whatever ends a run is what it found
