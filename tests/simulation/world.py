@@ -79,7 +79,7 @@ class Classes:
     recovery: type[Recovery] = Recovery
     saga: type[Saga] = Saga
     checks_name: bool = False
-    """Whether leaders check for a reused cluster name. The extra queries would change the runs of all recorded seeds."""
+    """Whether leaders check for a reused cluster name. The queries would change the runs of recorded seeds."""
 
 
 @dataclass(kw_only=True)
