@@ -38,6 +38,7 @@ class Node:
 
     _ledger_type = Ledger
     _driver_type = Driver
+    _name_check_type = NameCheck
 
     def __init__(
         self,
@@ -86,7 +87,7 @@ class Node:
             tls=tls.participants,
             token_for=credentials.participant_token,
         )
-        self.name_check = NameCheck(config, self.ledger, self.driver.leadership, self.inquiry.questions)
+        self.name_check = self._name_check_type(config, self.ledger, self.driver.leadership, self.inquiry.questions)
         parts = Parts(
             config=config,
             credentials=credentials,

@@ -4,7 +4,7 @@ The nodes, the servers and the clients are production code. Only the bank is sim
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +28,7 @@ from outlast.coordinator.protocol.messages import (
     StepRequest,
 )
 from outlast.coordinator.reading.json_text import json_value
+from outlast.coordinator.restore.reused_name import NameCheck
 from outlast.participants.manager import BranchId, Envelope, InDoubt
 from outlast.participants.rules import branch as branch_rules
 from outlast.participants.rules import step as step_rules
@@ -138,7 +139,7 @@ class Outlast:
             understands=config.compatibility.announced,
         )
         log.outlast = self
-        node = self.nodes[name] = Node(config, log, machine, rng=sim.stream(f"{name} {machine.lives}"))
+        node = self.nodes[name] = _Node(config, log, machine, rng=sim.stream(f"{name} {machine.lives}"))
         await node.start()
 
     async def _run_bank(self, name: str) -> None:
@@ -148,6 +149,17 @@ class Outlast:
         manager = BankManager(self, sim.banks[name])
         participant = Participant(manager, settings, rng=sim.stream(f"{name} {machine.lives}"))
         await participant.start(machine.address, PARTICIPANT_PORT)
+
+
+class _NoNameCheck(NameCheck):
+    """Omits the query that a leader sends once to each participant, which would count as a cost of one transaction."""
+
+    async def require_unused(self, names: Iterable[str]) -> None:
+        """Do nothing: the banks are new in every run."""
+
+
+class _Node(Node):
+    _name_check_type = _NoNameCheck
 
 
 class _WatchedLog(RaftLog):

@@ -654,7 +654,7 @@ async def test_the_same_generation_is_refused(world):
     life = Life(world)
     life.generation = 1
     async with life:
-        assert await life.outcome("test-0-7") == "aborted", "which is why"
+        assert await life.outcome("test-0-7") == "not_found"
         reply = await life.node.call("POST", "/v1/restore", raw=world.copy)
         assert (reply.status, reply.code) == (409, "same_generation")
         assert life.node.node.ledger.is_fresh
