@@ -3,6 +3,7 @@
 import logging
 import random
 import ssl
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
@@ -28,6 +29,8 @@ _log = logging.getLogger(__name__)
 
 _NOBODY: Final = HttpResponse()
 """The response for a caller that has disconnected. It is never sent."""
+
+_WARN_AGAIN_S: Final = 1.0
 
 _CALLS: Final = ("/prepare", "/commit", "/abort", "/do", "/undo", "/halt")
 
@@ -96,6 +99,7 @@ class ServedManager:
             "/metrics": self._views.metrics,
         }
         assert self._routes.keys() == METHODS.keys()
+        self._warn_again_at = 0.0
 
     def _heard(self, envelope: Envelope, answer: Answer) -> None:
         if isinstance(envelope.message, StepRequest):
@@ -140,8 +144,16 @@ class ServedManager:
         except Gone:
             return _NOBODY
         except Unavailable as error:
-            _log.error("%s: %s", question.path, error)  # a traceback would add nothing
+            self._log_unavailable(question.path, error)
             return unavailable(error.cause).reply()
+
+    def _log_unavailable(self, path: str, error: Unavailable) -> None:
+        """Logs a failed request. A failed query leaves no outcome unknown, and the leader retries it often."""
+        if METHODS.get(path) != "GET":
+            _log.error("%s: %s", path, error)  # a traceback would add nothing
+        elif (now := time.monotonic()) >= self._warn_again_at:
+            self._warn_again_at = now + _WARN_AGAIN_S
+            _log.warning("%s: %s", path, error)
 
     # The lifecycle is `open`, `begin`, requests, `finish`, and `close` after the last request has been answered.
 

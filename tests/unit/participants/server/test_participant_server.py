@@ -552,6 +552,16 @@ async def test_a_manager_that_fails_makes_the_answer_unknown(caplog, error):
         assert isinstance(await caller.send(prepare(1)), Prepared)
 
 
+async def test_queries_to_an_unavailable_manager_cause_one_warning_and_no_error(caplog, monkeypatch):
+    monkeypatch.setattr("outlast.participants.server.routes._WARN_AGAIN_S", 600.0)
+    manager = Gated()
+    async with serving(manager) as caller:
+        manager.failing = Unavailable("the database is down")
+        for _ in range(3):
+            assert (await caller.get("/branches"))[0] == 503
+    assert [each.levelname for each in caplog.records if each.getMessage().startswith("/branches")] == ["WARNING"]
+
+
 @pytest.mark.slow
 async def test_errors_of_an_unavailable_manager_are_logged_once_and_then_counted(caplog):
     manager, batches = Gated(), 0
