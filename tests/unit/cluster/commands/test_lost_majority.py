@@ -323,7 +323,7 @@ async def test_a_log_that_was_cut_short_can_be_recovered_but_is_no_part_of_a_maj
     (unknown.data / "log" / "standing").unlink()
     remains = [await asyncio.to_thread(examine, config) for config in (cut, intact, unknown)]
     assert [each.log.damaged for each in remains] == [True, False, True]
-    assert choose(remains, 3).log.committed == remains[1].log.committed
+    assert choose(remains, 3).log.committed == max(each.log.committed for each in remains)
     assert choose(remains[:1], 3) is remains[0]
     assert "its directory is damaged" in remains[0].describe()
     assert segment.read_bytes() == kept
