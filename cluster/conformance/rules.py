@@ -28,7 +28,7 @@ class Rule(Enum):
     LISTING = 15, "List the prepared branches", _TWO_PHASE
     PATIENCE = 16, "Never decide on your own", _TWO_PHASE
     INQUIRY = 17, "Ask for the outcome of an in-doubt branch", _TWO_PHASE
-    FLOOR = 18, "Refuse work below the floor, and delete a record only if it is below the floor", _TWO_PHASE
+    FLOOR = 18, "Use the floor to refuse late work and to delete old records", _TWO_PHASE
     BELOW_FLOOR = 19, "Acknowledge decisions below the floor", _TWO_PHASE
     COMPENSATION = 20, "Compensate a step that is done", _SAGAS
     EMPTY_COMPENSATION = 21, "Record the compensation of an unknown step, and change nothing else", _SAGAS

@@ -174,12 +174,12 @@ def _todo(branch: PreparedBranch, status: TransactionStatus) -> str:
                 function = "confirm" if wanted == "commit" else "cancel"
                 return (
                     f"find out why its {function} fails: outlast tx show {branch.gid}. The {function} is retried "
-                    "until it succeeds, as long as the participant's server is running"
+                    "until it succeeds, as long as the participant is running"
                 )
             return (
-                "make sure that the participant's server is running, and that it and the nodes can reach each other: "
-                "it then ends the branch automatically"
-            ) + (f". Without the server, run: {ending}" if ending else "")
+                "make sure that the participant is running and is connected to the nodes in both directions. "
+                "The participant then ends the branch automatically"
+            ) + (f". If you cannot start the participant, run: {ending}" if ending else "")
         case GidStatus.IN_FLIGHT:
             return (
                 f"see what the transaction is waiting for: outlast tx show {branch.gid}; "
@@ -189,9 +189,9 @@ def _todo(branch: PreparedBranch, status: TransactionStatus) -> str:
             ending = branch.ending.get("abort")
             ends = "cancels the reservation" if branch.reserved else "rolls the branch back"
             return (
-                "make sure that the participant's server is running, and that it knows the URL of a current node "
-                f"(--register or --coordinator): it asks the cluster for the outcome, and {ends}"
-            ) + (f". Without the server, run: {ending}" if ending else "")
+                "make sure that the participant is running and knows the URL of a current node (--register or "
+                f"--coordinator). The participant then asks the cluster for the outcome, and {ends}"
+            ) + (f". If you cannot start the participant, run: {ending}" if ending else "")
         case GidStatus.FORGOTTEN if branch.reserved:
             return (
                 "determine the outcome from the other databases, then end the reservation manually (`outlast "
