@@ -29,7 +29,7 @@ _NOT_CODE: Final = re.compile(
 
 _WRITE: Final = re.compile(
     r"""
-    (?:\A|;) [\s(]*+
+    (?:\A|;) (?>\s*+SET\s+STATEMENT\b[^;]*?\bFOR\b)? [\s(]*+
     (?: (?:INSERT|UPDATE|DELETE|REPLACE|MERGE|TRUNCATE|CREATE|ALTER|DROP|RENAME|CALL|DO|LOAD\s+DATA)\b
       | COPY\b(?!\s*\(\s*(?:SELECT|WITH)\b)[^;]*?\bFROM\b
       | WITH\b[^;]*?[()]\s*+(?:INSERT|UPDATE|DELETE|REPLACE|MERGE)\b(?!\s*\()

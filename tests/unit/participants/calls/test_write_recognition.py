@@ -15,6 +15,7 @@ from outlast.participants.calls.outside_writes import is_write
         "WITH gone AS (DELETE FROM t RETURNING a) SELECT * FROM gone",
         "WITH x AS (SELECT 1) UPDATE t SET a = 1",
         "COPY t (a) FROM STDIN",
+        "SET STATEMENT time_zone = '+00:00' FOR INSERT INTO t VALUES (now())",
     ],
 )
 def test_a_write_is_recognized(sql):
@@ -29,6 +30,7 @@ def test_a_write_is_recognized(sql):
         "WITH x AS (SELECT 1) SELECT (replace(a, 'b', 'c')) FROM t",
         "COPY (SELECT a FROM t) TO STDOUT",
         "SAVEPOINT s",
+        "SET STATEMENT max_statement_time = 1 FOR SELECT * FROM t FOR UPDATE",
         "SET TIME ZONE 'UTC'",
     ],
 )
