@@ -9,6 +9,7 @@ postgres_text  fetches rows through asyncpg in the text format that psycopg read
 on_mysql       the stand-in for mysqlclient and PyMySQL
 on_sqlite      the stand-in for `sqlite3`
 async_bridge   carries the statements of an async function from Django's thread to the event loop
+left_work      waits for the tasks that a function leaves, and notices a missing `await`
 
 config         reads the setting `OUTLAST`
 checks         the system checks

@@ -10,26 +10,23 @@ A function behaves like the body of `with transaction.atomic(using=...)`, except
 with the record that makes it take effect exactly once. See docs/DJANGO.md.
 """
 
-import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable
 from functools import wraps
-from typing import Any
+from typing import Any, cast
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, async_to_sync, iscoroutinefunction, sync_to_async
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from ..calls.dropped import on_dropped_coroutine
 from ..calls.placement import in_thread
-from ..calls.references import tasks_of
-from ..calls.running import current_call
 from ..calls.sync_branch import SyncBranch
-from ..calls.thread_pool import ThreadPool
 from ..events.event import Publishes
 from ..manager import ResourceManager
 from ..operations import Operations
 from .async_bridge import AsyncBridge
 from .databases import dsn_of, manager_of, vendor_of
+from .left_work import QueryThread, completed_on_own_loop, in_service, notice_dropped, query_tasks
 from .lending import Loan, require_driver
 
 
@@ -42,7 +39,7 @@ class Service(Operations):
     def __init__(self, name: str, using: str = DEFAULT_DB_ALIAS, **options: Any) -> None:
         super().__init__(name, **options)
         self.name, self.using = name, using
-        on_dropped_coroutine(_notice_dropped)
+        on_dropped_coroutine(notice_dropped)
 
     def dsn(self) -> str:
         """Returns the database's DSN or file, for `rehearse` and `trial`. In a test, that is the test database."""
@@ -62,6 +59,8 @@ class Service(Operations):
         return self.names if type(self) is Service else ()
 
     def _adapted(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        function = _without_atomic(function, self.using)
+
         @wraps(function)
         def run(branch: object, /, *arguments: Any, **options: Any) -> Any:
             def call() -> Any:
@@ -76,13 +75,29 @@ class Service(Operations):
         return run if iscoroutinefunction(function) or iscoroutinefunction(inspect.unwrap(function)) else in_thread(run)
 
 
+def _without_atomic(function: Callable[..., Any], alias: str) -> Callable[..., Any]:
+    """Removes the decorator `transaction.atomic` for the database `alias`, because the branch takes its place.
+
+    The decorator would set a savepoint. After `set_rollback(True)` or a caught error, Django would roll back to that
+    savepoint and return normally, so the branch would report success without any of its work.
+    """
+    if getattr(function, "__code__", None) is not transaction.atomic(print).__code__:
+        return function
+    variables = inspect.getclosurevars(function).nonlocals
+    block = variables.get("self")
+    if isinstance(block, transaction.Atomic) and (block.using or DEFAULT_DB_ALIAS) == alias and not block.durable:
+        return cast("Callable[..., Any]", variables["func"])
+    return function
+
+
 def _run(loan: Loan, call: Callable[[], Any]) -> Any:
     """Runs a function in this thread. A coroutine gets its own event loop, and sends its queries back here."""
     try:
         loan.begin()
-        value = call()
-        if inspect.isawaitable(value):
-            value = async_to_sync(_completed)(value)
+        with in_service():
+            value = call()
+            if inspect.isawaitable(value):
+                value = async_to_sync(completed_on_own_loop)(value)
         loan.finish()
     except Exception as error:  # noqa: BLE001  # it is raised again
         raise loan.native(error)  # noqa: B904  # it has a cause of its own
@@ -97,15 +112,16 @@ async def _run_async(alias: str, branch: object, call: Callable[[], Any]) -> Any
     loan = Loan(alias, branch, branch, bridge)
     # `async with ThreadSensitiveContext()` would reuse an inherited context, and wait for its thread past the deadline.
     context = ThreadSensitiveContext()
-    thread: Any = ThreadPool(f"outlast-django-{alias}", 1, idle_within_s=None)
+    thread: Any = QueryThread(alias)
     SyncToAsync.context_to_thread_executor[context] = thread
     token = SyncToAsync.thread_sensitive_context.set(context)
     try:
         await sync_to_async(loan.begin)()
-        value = await _completed(call())
+        with in_service():
+            value = await thread.completed(call())
         await sync_to_async(loan.finish)()
     except BaseException as error:  # noqa: BLE001  # it is raised again
-        for task in _query_tasks():
+        for task in query_tasks():
             task.cancel()
         raise loan.native(error)  # noqa: B904  # it has a cause of its own
     finally:
@@ -116,33 +132,3 @@ async def _run_async(alias: str, branch: object, call: Callable[[], Any]) -> Any
         thread.submit(connections.close_all)
         thread.shutdown(wait=False)
     return value
-
-
-async def _completed(value: Awaitable[Any] | object) -> Any:
-    """Awaits what a function has returned, and the queries that it has started as tasks."""
-    while inspect.isawaitable(value):
-        value = await value
-    await asyncio.gather(*_query_tasks())
-    return value
-
-
-def _query_tasks() -> list[asyncio.Task[Any]]:
-    """The unfinished queries that the running function has started as tasks."""
-    call = current_call.get()
-    return [] if call is None else [task for task in tasks_of(call) if _is_query(task.get_coro())]
-
-
-def _is_query(coroutine: object) -> bool:
-    """Whether a coroutine is one of the ORM's async methods."""
-    frame = getattr(coroutine, "cr_frame", None)
-    return frame is not None and str(frame.f_globals.get("__name__")).startswith("django.db.")
-
-
-def _notice_dropped(coroutine: Coroutine[Any, Any, Any]) -> bool:
-    """Fails the running call if it drops a query without awaiting it."""
-    call = current_call.get()
-    if call is None or call.over or not _is_query(coroutine):
-        return False
-    name = getattr(coroutine, "__qualname__", "a query")
-    call.fail("not_awaited", f"called {name}() without await, so it did not run: await it in an `async def` function")
-    return True

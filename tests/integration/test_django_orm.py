@@ -322,6 +322,23 @@ async def test_a_transaction_that_django_would_roll_back_is_refused(box):
 
 
 @on("postgres", "sqlite")
+async def test_the_atomic_decorator_does_not_hide_a_rollback(box):
+    @transaction.atomic(using=box.alias)
+    def book(branch, how: str) -> None:
+        box.tickets.create(show_id=1, order="a")
+        if how == "swallows":
+            with contextlib.suppress(IntegrityError):
+                box.tickets.create(show_id=1, order="a")
+        elif how == "set_rollback":
+            transaction.set_rollback(True, box.alias)
+
+    assert (await box.step(book, how="swallows")).reason.startswith("constraint")
+    assert (await box.step(book, how="set_rollback")).reason.startswith("failed_transaction")
+    assert isinstance(await box.step(book, how="succeeds"), Done)
+    assert box.orders() == ["a"]
+
+
+@on("postgres", "sqlite")
 async def test_a_write_that_a_router_sends_elsewhere_is_refused(box, databases, monkeypatch):
     other = databases("sqlite replica")
 
@@ -485,6 +502,59 @@ async def test_a_query_without_await_is_refused(box):
 
     for function in (plain, coroutine):
         assert "QuerySet.acreate() without await" in (await box.step(function)).reason
+
+
+@on("postgres", "sqlite")
+async def test_a_helper_without_await_is_refused(box):
+    async def sell():
+        await box.tickets.acreate(show_id=1, order="a")
+
+    def plain(branch) -> None:
+        sell()
+
+    async def coroutine(branch) -> None:
+        sell()
+
+    async def wrapped(branch) -> None:
+        sync_to_async(box.tickets.create)(show_id=1, order="a")
+
+    for function, name in ((plain, "sell"), (coroutine, "sell"), (wrapped, "sync_to_async(QuerySet.create)")):
+        assert f"{name}() without await" in (await box.step(function)).reason
+
+
+@on("postgres", "sqlite")
+async def test_a_task_that_uses_the_orm_is_in_the_branch_or_refused(box, caplog):
+    async def sell(show):
+        await box.tickets.acreate(show_id=1, order="first")
+        await box.tickets.acreate(show=await box.shows.aget(id=show), order="second")
+
+    @box.operation
+    async def book(branch, show: int) -> None:
+        asyncio.create_task(sell(show))  # noqa: RUF006  # on purpose
+
+    assert isinstance(await box.step(book, show=9), Refused)
+    gid = box.gid()
+    vote = await box.send(Prepare, gid, book, show=1)
+    await box.send(Abort, gid)
+    assert box.orders() == []
+    if box.database.kind == "sqlite":
+        assert "sell() running" in vote.reason
+    else:
+        assert isinstance(await box.step(book, show=1), Done)
+        assert (box.orders(), alarms(caplog)) == (["first", "second"], [])
+
+
+@on("postgres", "sqlite")
+async def test_cancelled_tasks_and_unfinished_iterations_are_not_mistakes(box):
+    async def book(branch) -> None:
+        await asyncio.create_task(box.tickets.acreate(show_id=1, order="a"))
+        async for _ in box.shows.all():
+            break
+        await asyncio.sleep(0)  # the task that closes the generator exists, but has not run yet
+        asyncio.create_task(asyncio.Event().wait()).cancel()
+
+    assert isinstance(await box.step(book), Done)
+    assert box.orders() == ["a"]
 
 
 # ------------------------------------------------------------------------------------------------- tests of users

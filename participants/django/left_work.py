@@ -1,0 +1,115 @@
+"""Makes sure that the async work of a service's function either completes in its branch, or fails the call.
+
+`participants.calls` recognizes such work because it holds the branch. Code that uses the ORM does not hold the branch,
+so any coroutine or task of the function may be about to write.
+"""
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, Final, TypeVar
+
+from asgiref.sync import SyncToAsync
+
+from ..calls.outcomes import Started
+from ..calls.references import tasks_of
+from ..calls.running import current_call
+from ..calls.thread_pool import ThreadPool
+
+_T = TypeVar("_T")
+
+_in_service: Final = ContextVar("outlast_in_service", default=False)
+
+
+class QueryThread(ThreadPool):
+    """The thread in which `sync_to_async` runs the queries of one async function on a database server."""
+
+    def __init__(self, alias: str) -> None:
+        super().__init__(f"outlast-django-{alias}", 1, idle_within_s=None)
+        self._users: set[asyncio.Task[Any] | None] = set()
+
+    def submit(self, function: Callable[..., _T], /, *arguments: Any, **options: Any) -> Future[_T]:
+        """Queues a job, and notes the task that it comes from."""
+        with suppress(RuntimeError):  # there is no running loop when an abandoned call is garbage-collected
+            self._users.add(asyncio.current_task())
+        return super().submit(function, *arguments, **options)
+
+    async def completed(self, value: object) -> Any:
+        """Awaits what a function has returned, and its tasks that have used this thread. Raises their exceptions."""
+        value = await _with_queries(value)
+        if isinstance(value, Started):  # the remaining tasks are the step's background work
+            return value
+        await asyncio.sleep(0)  # lets a new task reach its first query
+        while tasks := {task for task in self._users if task is not None and task is not asyncio.current_task()}:
+            await asyncio.wait(tasks)
+            self._users -= tasks
+            for task in tasks:
+                # asyncio has no public way to ask whether the function has retrieved, and so handled, the exception.
+                if getattr(task, "_log_traceback", False):
+                    task.result()
+        return value
+
+
+async def completed_on_own_loop(value: Awaitable[Any]) -> Any:
+    """Awaits what a function has returned, on an event loop that cancels all remaining tasks afterwards."""
+    result = await _with_queries(value)
+    if (call := current_call.get()) is None:
+        return result
+    for task in tasks_of(call):
+        # The task that closes an abandoned async generator runs no coroutine, and is not the function's work.
+        if inspect.iscoroutine(coroutine := task.get_coro()) and not task.cancelling():
+            raise call.fail(
+                "not_awaited",
+                f"left the task {_name_of(coroutine)}() running, which would be cancelled together with the function's"
+                " event loop: await the task or cancel it",
+            )
+    return result
+
+
+async def _with_queries(value: object) -> Any:
+    while inspect.isawaitable(value):
+        value = await value
+    await asyncio.gather(*query_tasks())
+    return value
+
+
+def query_tasks() -> list[asyncio.Task[Any]]:
+    """The unfinished queries that the running function has started as tasks."""
+    call = current_call.get()
+    return [] if call is None else [task for task in tasks_of(call) if _is_query(task.get_coro())]
+
+
+def _is_query(coroutine: object) -> bool:
+    """Whether a coroutine is one of the ORM's async methods."""
+    frame = getattr(coroutine, "cr_frame", None)
+    return frame is not None and str(frame.f_globals.get("__name__")).startswith("django.db.")
+
+
+@contextmanager
+def in_service() -> Iterator[None]:
+    """Within the block, `notice_dropped` reports every coroutine, and not just the ORM's own."""
+    token = _in_service.set(True)
+    try:
+        yield
+    finally:
+        _in_service.reset(token)
+
+
+def notice_dropped(coroutine: Coroutine[Any, Any, Any]) -> bool:
+    """Fails the running call if it drops, without awaiting it, a coroutine that may use the ORM."""
+    call = current_call.get()
+    if call is None or call.over or not (_in_service.get() or _is_query(coroutine)):
+        return False
+    name = _name_of(coroutine)
+    call.fail("not_awaited", f"called {name}() without await, so it did not run: await it in an `async def` function")
+    return True
+
+
+def _name_of(coroutine: object) -> str:
+    frame = getattr(coroutine, "cr_frame", None)
+    if frame is not None and frame.f_code is SyncToAsync.__call__.__code__:
+        return f"sync_to_async({getattr(frame.f_locals['self'].func, '__qualname__', '...')})"
+    return str(getattr(coroutine, "__qualname__", "a coroutine"))
