@@ -63,6 +63,9 @@ from .transaction import (
 _COMMIT, _ABORT = Decision.COMMIT, Decision.ABORT
 _DONE, _REFUSED, _UNDONE = VoteKind.DONE, VoteKind.REFUSED, VoteKind.UNDONE
 _NOTHING: Final = b"null"
+_TIMEOUT: Final = "timeout: "
+"""How the reason of a saga that has timed out begins."""
+
 _DEFECT: Final = "(operation_failed)"
 """If a timeout's reason contains this, the step's last reported failure was an unhandled exception in its operation."""
 _STEP, _PIVOT, _RETRY, _WAIT = StepKind.STEP, StepKind.PIVOT, StepKind.RETRY, StepKind.WAIT
@@ -108,7 +111,7 @@ class Saga:
         if txn.closing is not None:
             if not refusals and (pivot is None or pivot.resolved is None):
                 return None  # the pivot's participant is already being asked
-            reason = txn.closing
+            reason, retryable = txn.closing, txn.closing.startswith(_TIMEOUT)
         elif refusals:
             reason = f"{refusals[0].branch} refused: {refusals[0].reason}"
             retryable = all(refusal.retryable for refusal in refusals)
@@ -123,6 +126,8 @@ class Saga:
             reason = _timeout(tally, left, f"not done within {txn.timeout_ms / 1000:.10g} s")
         else:
             return None
+        if tally.abort_reason is not None:
+            retryable = False  # the submitter's automatic retry would undo the cancellation
         if txn.retry_errors and _DEFECT in reason:
             retryable = False  # the step was already retried many times, and a new saga would only repeat that
         refused = {refusal.branch for refusal in refusals}
@@ -347,7 +352,7 @@ def _contradiction(txn: Transaction, tally: Tally) -> ContradictionSeen | None:
 def _timeout(tally: Tally, branches: Sequence[Branch], what: str) -> str:
     why = tally.silences or {}
     names = ", ".join(f"{each.name} ({why[each.name]})" if each.name in why else each.name for each in branches)
-    return f"timeout: {what}: {names}"
+    return f"{_TIMEOUT}{what}: {names}"
 
 
 # ---------------------------------------------------------------------------------------------- applying entries

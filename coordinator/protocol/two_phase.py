@@ -105,7 +105,8 @@ class TwoPhaseCommit:
         else:
             return Decided(gid=txn.gid, decision=_COMMIT, votes=_recorded(txn, tally))
         if tally.abort_reason is not None:
-            return self._abort(txn, tally, tally.abort_reason, retryable=True)
+            # Not retryable, because the submitter's automatic retry would undo the cancellation.
+            return self._abort(txn, tally, tally.abort_reason, retryable=False)
         if expired:
             why = tally.silences or {}
             missing = [branch.name for branch in txn.branches if branch.name not in votes]
@@ -116,11 +117,13 @@ class TwoPhaseCommit:
     def _refused(self, txn: Transaction, tally: Tally, first: Refused) -> Decided:
         """Abort because of a refusal. A new transaction may succeed only if every refusal is retryable."""
         retryable = all(vote.retryable for vote in tally.votes.values() if type(vote) is Refused)
-        return self._abort(txn, tally, f"{first.branch} refused: {first.reason}", retryable=retryable)
+        reason = f"{first.branch} refused: {first.reason}"
+        return self._abort(txn, tally, reason, retryable=retryable and tally.abort_reason is None)
 
     def _given_up(self, txn: Transaction, tally: Tally, *, expired: bool) -> Decided | None:
         """Abort an active transaction on request or at its deadline: only its application can ask for the commit."""
         if tally.abort_reason is not None:
+            # Retryable, because this is how the application itself reports a timeout or a failure to prepare.
             return self._abort(txn, tally, tally.abort_reason, retryable=True)
         if expired:
             reason = "timeout: the application did not ask for the commit in time"

@@ -272,7 +272,7 @@ def test_a_pivot_whose_result_cannot_be_kept_is_done_all_the_same():
 def test_an_abort_request_compensates_the_saga_unless_all_steps_are_done():
     txn = went_on(begun(CHAIN), *done("a"))
     after = went_on(txn, cancelled="changed my mind")
-    assert (after.decision, after.reason, after.retryable) == (ABORT, "changed my mind", True)
+    assert (after.decision, after.reason, after.retryable) == (ABORT, "changed my mind", False)
     assert sent(after) == {"undo b"}
     assert went_on(txn, *done("b"), cancelled="changed my mind").decision is COMMIT
 
@@ -288,6 +288,13 @@ def test_a_pivot_that_may_be_done_is_asked_before_anything_is_undone():
     aborted = went_on(txn, refused("p", "never done"))
     assert (aborted.decision, aborted.closing, aborted.reason) == (ABORT, None, "changed my mind")
     assert sent(aborted) == {"undo a"}
+
+
+def test_a_halted_pivot_leaves_the_saga_retryable_only_after_a_timeout():
+    txn = went_on(begun(WITH_PIVOT), *done("a"))
+    assert went_on(went_on(txn, expired=True), refused("p")).retryable
+    assert not went_on(went_on(txn, cancelled="changed my mind"), refused("p")).retryable
+    assert not went_on(went_on(txn, expired=True), refused("p"), cancelled="changed my mind").retryable
 
 
 def test_a_pivot_that_is_completed_while_it_is_asked_commits():

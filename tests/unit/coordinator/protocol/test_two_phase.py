@@ -157,10 +157,16 @@ def test_a_request_to_abort_is_followed_unless_all_have_voted_already():
     tally = heard(PREPARED_A).asked_to_abort("changed my mind")
     proposed = P.decide(begun(), tally, expired=False)
     assert isinstance(proposed, Decided)
-    assert (proposed.decision, proposed.reason) == (Decision.ABORT, "changed my mind")
+    assert (proposed.decision, proposed.reason, proposed.retryable) == (Decision.ABORT, "changed my mind", False)
     proposed = P.decide(begun(), tally.heard(PREPARED_B), expired=True)
     assert isinstance(proposed, Decided)
     assert proposed.decision is Decision.COMMIT
+
+
+def test_a_cancelled_transaction_is_not_retryable_even_if_it_also_lost_a_lock():
+    tally = heard(Refused(gid=GID, branch="a", reason="locked", retryable=True))
+    assert P.decide(begun(), tally, expired=False).retryable
+    assert not P.decide(begun(), tally.asked_to_abort("changed my mind"), expired=False).retryable
 
 
 def test_the_first_request_to_abort_stays():
