@@ -25,8 +25,10 @@ event loop.
 
 import os
 import random
+import re
 import uuid
 from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
@@ -73,6 +75,9 @@ _LONGEST_S: Final = 366 * 86_400
 
 _LONGEST_TRY_S: Final = 30.0
 """The longest long-poll request, used once the client has already been waiting for minutes."""
+
+_LOOKUP_S: Final = 1.0
+"""How long `submit` may look for a later attempt of an earlier call, even if its own time has run out."""
 
 
 class Client:
@@ -149,7 +154,8 @@ class Client:
             within this time.
         tries: the most transactions to run in turn while each is aborted as `retryable`, for example by a lock
             conflict. They start with growing delays, all within `patience_s`, and the last result is returned. Their
-            keys are derived from `key`, so a repeated call finds the same transactions.
+            keys are derived from `key`, so a repeated call finds the same transactions. If time runs out with tries
+            left, the result is a retryable abort that is not final: a repeated call makes the remaining attempts.
         covers: the idempotency keys of other sagas whose work this saga does, as a batch of events does. Raises
             `KeyReused` unless all of them are free. They become free again if this saga ends aborted.
 
@@ -166,7 +172,8 @@ class Client:
             raise ValueError(
                 "tries must be at least 1, and tries above 1 needs a decision: set wait to 'decided' or 'ended'"
             )
-        key = _checked_key(key)
+        may_be_repeated = key is not None
+        key, first = _first_try(_checked_key(key), tries)
         _checked_key(_key_of_try(key, tries))
         retry_errors = None
         if isinstance(branches, Saga):
@@ -184,20 +191,22 @@ class Client:
         until_s = begin_until_s + (_seconds(timeout_s or 0) if wait != "none" else 0.0)
         # A saga's timeout can be days, which is too long to wait before reporting that no node is reachable.
         post_until_s = begin_until_s if protocol == _SAGA else until_s
-        txn = await self._begin("/v1/transactions", request, key, wait, until_s, post_until_s)
-        for made in range(1, tries):
+        txn = await self._begin("/v1/transactions", request, _key_of_try(key, first), wait, until_s, post_until_s)
+        for made in range(first, tries):
             if not (txn.aborted and txn.retryable):
                 break
-            if not await self._calls.may_begin_again(made, begin_until_s):
+            again, later = _key_of_try(key, made + 1), None
+            if await self._calls.may_begin_again(made, begin_until_s):
+                self.retries.begun_anew += 1
+                with suppress(Overloaded, Unavailable):  # this call has not started the attempt
+                    later = await self._begin("/v1/transactions", request, again, wait, until_s, post_until_s)
+                    if not (later.aborted and later.retryable):
+                        self._calls.budget.give_back()
+            if later is None and may_be_repeated:
+                later = await self._earlier_calls_attempt(again, wait, until_s, post_until_s)
+            if later is None:
                 break
-            self.retries.begun_anew += 1
-            try:
-                again = _key_of_try(key, made + 1)
-                txn = await self._begin("/v1/transactions", request, again, wait, until_s, post_until_s)
-            except (Overloaded, Unavailable):
-                break  # this attempt never started, so return the previous result
-            if not (txn.aborted and txn.retryable):
-                self._calls.budget.give_back()
+            txn = later
         if not or_raise:
             return txn
         if txn.decision is None:
@@ -252,6 +261,8 @@ class Client:
 
     async def abort(self, gid: str, *, patience_s: float | None = None) -> TransactionResult:
         """Request an abort. The result holds the recorded decision, which may already be to commit.
+
+        `submit` does not retry a transaction that was aborted in this way, whatever its `tries`.
 
         Aborting a saga cancels it and compensates its completed steps. While the coordinator asks whether the pivot has
         completed, the result is undecided and has `closing` set.
@@ -473,6 +484,27 @@ class Client:
             until_s += (txn.expires_at - txn.started_at).total_seconds()  # the node chose the timeout
         return replace(await self._follow(txn, wait, until_s), key=key)
 
+    async def _earlier_calls_attempt(
+        self, key: str, wait: Wait, until_s: float, find_until_s: float
+    ) -> TransactionResult | None:
+        """Find the attempt with this key, which an earlier call may have made and committed. Never starts it.
+
+        Raises `OutcomeUnknown` if no node can tell whether the attempt exists.
+        """
+        path = f"/v1/transactions?{urlencode({'key': key})}"
+        find_until_s = max(find_until_s, self._until(_LOOKUP_S))
+        try:
+            found, _ = await self._calls.call("GET", path, read_page, until_s=find_until_s, harmless=True)
+        except ClientError as error:
+            raise OutcomeUnknown(
+                f"an attempt was aborted, but an earlier call with the same key may have made the next one, {key}, "
+                f"and the search for it failed: {error}",
+                code=error.code,
+                status=error.status,
+                key=key,
+            ) from error
+        return replace(await self._follow(found[0], wait, until_s), key=key) if found else None
+
     async def _follow(self, txn: TransactionResult, wait: Wait, until_s: float) -> TransactionResult:
         """Poll `txn` until it reaches the state `wait` or time runs out."""
         failures, began_s = 0, self._calls.now()
@@ -512,6 +544,15 @@ def _names(participants: Sequence[str]) -> tuple[str, ...]:
 def _key_of_try(key: str, number: int) -> str:
     """The key of the `number`th transaction that one submission begins."""
     return key if number == 1 else f"{key}/try-{number}"
+
+
+def _first_try(key: str, tries: int) -> tuple[str, int]:
+    """The original key and the attempt's number, if `key` is that of a later attempt, as `OutcomeUnknown.key` can be.
+
+    A call with such a key continues the original series. A series of its own could commit in addition to that one.
+    """
+    derived = re.fullmatch(r"(.+)/try-([1-9][0-9]*)", key)
+    return (derived[1], int(derived[2])) if derived and 1 < int(derived[2]) <= tries else (key, 1)
 
 
 def _seconds(timeout_s: float) -> float:

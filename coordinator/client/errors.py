@@ -1,6 +1,6 @@
 """The exceptions that the client raises. Each says whether the request may have taken effect, and why it failed."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from .results import TransactionResult
@@ -18,6 +18,14 @@ class ClientError(Exception):
         self.detail = detail
         self.code = code
         self.status = status
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Let process pools and task queues pickle the exception. The default calls `__init__` with only `args`."""
+        return _restored, (type(self), self.args), self.__dict__
+
+
+def _restored(kind: type[ClientError], args: tuple[Any, ...]) -> ClientError:
+    return kind.__new__(kind, *args)
 
 
 class Definite(ClientError):

@@ -108,6 +108,8 @@ class Sender:
             raise ValueError("certificate and key must be given together")
         self._tls = None if ca is None and certificate is None else context_of(ca, certificate, key)
         self._connections: Connections | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The event loop that the connections belong to, once a request has been sent."""
         self._heard = False
         """Whether any node has ever answered."""
 
@@ -115,6 +117,7 @@ class Sender:
         """Get ready to connect."""
         if self._connections is not None:
             raise RuntimeError("this client is already open")
+        self._loop = None
         self._connections = Connections(
             timeout_s=inf, connect_timeout_s=_CONNECT_TIMEOUT_S, headers=self._headers, tls=self._tls, server="node"
         )
@@ -140,6 +143,14 @@ class Sender:
         """The answer of the node at `url`. Raises `Failed`."""
         if self._connections is None:
             raise RuntimeError("use the client as a context manager: async with Client([...]) as client")
+        loop = asyncio.get_running_loop()
+        self._loop = self._loop or loop
+        if self._loop is not loop:
+            # A connection of the other loop would still send the request, and fail only when it waits for the response.
+            raise RuntimeError(
+                "this client belongs to another event loop, so nothing was sent: create a Client in each event loop, "
+                "or use SyncClient"
+            )
         wanted = {**trace_headers(), **(headers or {})}
         wanted["Outlast-Wait-Ms"] = str(int(max(timeout_s / 2, timeout_s - ANSWER_MARGIN_S) * 1000))
         if data is not None:

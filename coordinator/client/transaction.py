@@ -379,6 +379,7 @@ class ApplicationTransaction:
         return HooksPending(
             f"{self.gid} is committed, but a participant has not applied the commit yet, so the commit hooks have not "
             "run. Do not repeat the work: call tx.run_hooks() to wait again",
+            key=self._key,
             gid=self.gid,
         )
 
@@ -409,7 +410,8 @@ class ApplicationTransaction:
             aborted = await self._aborted(f"the commit request failed: {error}")
             if not self.result.committed:
                 raise aborted from error
-        except OutcomeUnknown:
+        except OutcomeUnknown as error:
+            error.key = self._key
             raise
         except BaseException:
             await _finish(self._give_up())
@@ -417,7 +419,9 @@ class ApplicationTransaction:
         finally:
             await _finish(closing)
         if self.result.decision is None:
-            raise OutcomeUnknown(f"{self.gid} is still {self.result.state}; query it again later", gid=self.gid)
+            raise OutcomeUnknown(
+                f"{self.gid} is still {self.result.state}; query it again later", key=self._key, gid=self.gid
+            )
         self.result.raise_for_abort()
 
     async def _prepare(self) -> None:

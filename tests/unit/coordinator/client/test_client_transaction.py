@@ -402,6 +402,8 @@ async def test_the_commit_may_be_unknown(client: Client, monkeypatch: pytest.Mon
         async with client.transaction() as tx, tx.enlist("orders", orders):
             pass
     assert caught.value.gid == tx.gid
+    assert caught.value.key is not None
+    assert (await client.begin(key=caught.value.key)).gid == tx.gid
     # It may be committing: nobody has asked for an abort.
     assert (await client.get(tx.gid)).decision is None
     assert orders.done == ["begin", "prepare", "close"]

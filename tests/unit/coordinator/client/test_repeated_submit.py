@@ -1,0 +1,116 @@
+"""`submit` with a key and several tries runs the work at most once, and never reports committed work as aborted."""
+
+import asyncio
+import pickle
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from outlast.coordinator.client import (
+    Branch,
+    Client,
+    HooksPending,
+    OutcomeUnknown,
+    Overloaded,
+    TransactionAborted,
+    Unavailable,
+)
+from outlast.coordinator.client.results import read_transaction
+from tests.support.nodes import RunningNode
+from tests.support.participants import ScriptedParticipant, hang, honest, on, refusing
+from tests.support.scripted_nodes import each, transaction
+from tests.support.waiting import eventually
+
+ORDER = [Branch("stock")]
+LOCKED = refusing("locked", retryable=True)
+
+
+@pytest.fixture
+async def client(node: RunningNode, scripted: ScriptedParticipant) -> AsyncIterator[Client]:
+    async with Client([node.url], patience_s=60) as client:
+        await client.register("stock", scripted.url)
+        yield client
+
+
+def fail_calls(client: Client, monkeypatch: pytest.MonkeyPatch, error: Exception, *, lookups: bool = False) -> None:
+    """Make every request for a second attempt fail with `error`, and with `lookups` also every search for one."""
+    call = client._calls.call
+
+    async def failing(method: str, path: str, *args: Any, **fields: Any) -> Any:
+        if fields.get("key") == "order/try-2" or (lookups and "?key=" in path):
+            raise error
+        return await call(method, path, *args, **fields)
+
+    monkeypatch.setattr(client._calls, "call", failing)
+
+
+async def test_a_cancelled_transaction_is_not_retried(client: Client, scripted: ScriptedParticipant) -> None:
+    scripted.rule = on("prepare", each(hang, honest))
+    submitted = asyncio.create_task(client.submit(ORDER, key="order", tries=5, timeout_s=60))
+    await eventually(scripted.calls)
+    await client.abort(scripted.heard[0].body["gid"])
+    scripted.cut()
+    assert (await submitted).aborted
+    assert (await client.submit(ORDER, key="order", tries=5, timeout_s=60)).aborted
+
+
+@pytest.mark.parametrize("obstacle", ["no time", "overload"])
+async def test_a_repeated_call_finds_a_later_attempt_that_it_could_not_start(
+    client: Client, scripted: ScriptedParticipant, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    async def never(*_: Any) -> bool:
+        return False
+
+    scripted.rule = on("prepare", each(LOCKED, LOCKED, honest))
+    first = await client.submit(ORDER, key="order", tries=5)
+    if obstacle == "no time":
+        monkeypatch.setattr(client._calls, "may_begin_again", never)
+    else:
+        fail_calls(client, monkeypatch, Overloaded("busy", code="too_many", status=429, retry_after_s=60))
+    again = await client.submit(ORDER, key="order", tries=5)
+    assert (again.committed, again.gid, again.key) == (True, first.gid, "order/try-3")
+
+
+async def test_an_abort_is_reported_only_if_no_later_attempt_exists(
+    client: Client, scripted: ScriptedParticipant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scripted.rule = LOCKED
+    fail_calls(client, monkeypatch, Unavailable("no leader"))
+    assert (await client.submit(ORDER, key="order", tries=5)).aborted
+    fail_calls(client, monkeypatch, Unavailable("no leader"), lookups=True)
+    with pytest.raises(OutcomeUnknown) as caught:
+        await client.submit(ORDER, key="order", tries=5)
+    assert caught.value.key == "order/try-2"
+
+
+@pytest.mark.slow
+async def test_the_key_of_an_unknown_attempt_continues_the_same_series(
+    client: Client, scripted: ScriptedParticipant
+) -> None:
+    scripted.rule = on("prepare", each(LOCKED, LOCKED, honest))
+    assert (await client.submit(ORDER, key="order", tries=2)).key == "order/try-2"
+    resumed = await client.submit(ORDER, key="order/try-2", tries=5)
+    duplicate = await client.submit(ORDER, key="order", tries=5)
+    assert (resumed.committed, resumed.gid) == (True, duplicate.gid)
+    scripted.rule = LOCKED
+    assert (await client.submit(ORDER, key="other/try-2", tries=3)).key == "other/try-3"
+
+
+async def test_a_call_from_another_event_loop_sends_nothing(client: Client) -> None:
+    with pytest.raises(RuntimeError, match="another event loop, so nothing was sent"):
+        await asyncio.to_thread(asyncio.run, client.submit(ORDER))
+    assert [txn async for txn in client.list()] == []
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        TransactionAborted(read_transaction(transaction("abort", reason="locked", retryable=True))),
+        Overloaded("busy", code="too_many", status=429, retry_after_s=1.5),
+        HooksPending("wait", key="order", gid="test-1-0"),
+    ],
+)
+def test_exceptions_can_be_passed_between_processes(error: Exception) -> None:
+    copy = pickle.loads(pickle.dumps(error))
+    assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
