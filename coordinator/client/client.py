@@ -154,8 +154,8 @@ class Client:
             within this time.
         tries: the most transactions to run in turn while each is aborted as `retryable`, for example by a lock
             conflict. They start with growing delays, all within `patience_s`, and the last result is returned. Their
-            keys are derived from `key`, so a repeated call finds the same transactions. If time runs out with tries
-            left, the result is a retryable abort that is not final: a repeated call makes the remaining attempts.
+            keys are derived from `key`, so a repeated call finds the same transactions. If time runs out first, the
+            result is an abort with `tries_left`, which is not final: a repeated call makes the remaining attempts.
         covers: the idempotency keys of other sagas whose work this saga does, as a batch of events does. Raises
             `KeyReused` unless all of them are free. They become free again if this saga ends aborted.
 
@@ -205,6 +205,7 @@ class Client:
             if later is None and may_be_repeated:
                 later = await self._earlier_calls_attempt(again, wait, until_s, post_until_s)
             if later is None:
+                txn = replace(txn, tries_left=tries - made)
                 break
             txn = later
         if not or_raise:

@@ -99,10 +99,14 @@ class OutcomeUnknown(Indefinite):
 
 
 class TransactionAborted(Definite):
-    """The transaction was aborted. If `retryable` is true, a new transaction with a new key may succeed."""
+    """The transaction was aborted. If `retryable` is true, a new transaction may succeed.
+
+    While `tries_left` is above 0, retry with the same key. Use a new key only after that, or both could commit.
+    """
 
     def __init__(self, result: "TransactionResult") -> None:
         super().__init__(f"{result.gid} aborted: {result.reason or 'no reason given'}", code="aborted")
         self.result = result
         self.reason = result.reason
         self.retryable = result.retryable
+        self.tries_left = result.tries_left

@@ -117,6 +117,8 @@ class TransactionResult:
     expires_at: when the transaction is aborted if it is still undecided.
     closing: why a saga is being cancelled, while the coordinator asks whether its pivot has already completed.
     named: in the result of `begin`, the participants at which the application may work without calling `enlist`.
+    tries_left: after an abort, the attempts that `submit` had no time or capacity to make. Unless it is 0, the abort
+        is not final: another call with the same key makes those attempts, and may commit.
     """
 
     gid: str
@@ -135,6 +137,7 @@ class TransactionResult:
     expires_at: datetime | None = None
     closing: str | None = None
     named: tuple[str, ...] = ()
+    tries_left: int = 0
 
     @property
     def committed(self) -> bool:

@@ -31,6 +31,8 @@ def place_order(request):
     try:
         return place(**form.cleaned_data)
     except TransactionAborted as error:
+        if error.tries_left:  # time ran out, and a repeated request may still place the order
+            return JsonResponse({"error": "busy: repeat the request"}, status=503)
         return JsonResponse({"error": error.reason}, status=409)
     except OutcomeUnknown:
         return JsonResponse({"error": "the outcome is not known yet: repeat the request"}, status=503)

@@ -72,6 +72,21 @@ async def test_a_repeated_call_finds_a_later_attempt_that_it_could_not_start(
     assert (again.committed, again.gid, again.key) == (True, first.gid, "order/try-3")
 
 
+async def test_an_abort_is_final_only_without_tries_left(
+    client: Client, scripted: ScriptedParticipant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scripted.rule = on("prepare", each(LOCKED, honest, LOCKED, LOCKED))
+    with monkeypatch.context() as patch:
+        fail_calls(client, patch, Unavailable("no leader"))
+        with pytest.raises(TransactionAborted) as caught:
+            await client.submit(ORDER, key="order", tries=5, or_raise=True)
+    assert caught.value.tries_left == 4
+    assert (await client.submit(ORDER, key="order", tries=5)).committed
+
+    used_up = await client.submit(ORDER, key="other", tries=2)
+    assert (used_up.aborted, used_up.retryable, used_up.tries_left) == (True, True, 0)
+
+
 async def test_an_abort_is_reported_only_if_no_later_attempt_exists(
     client: Client, scripted: ScriptedParticipant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
