@@ -5,6 +5,7 @@ outbox         the interface to the event tables of one database
 relay          delivers events from the tables to their subscribers
 payload        how an event travels in a saga step
 batches        how several events share one saga
+subscribers    under which names services receive each topic
 absences       how long events have had no subscriber
 first_cluster  which of the configured nodes deliver the events
 """

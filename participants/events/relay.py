@@ -40,6 +40,7 @@ from .event import DELIVERED, is_key
 from .first_cluster import Listing, nodes_of_first_cluster
 from .outbox import Census, Count, Outbox, Waiting
 from .payload import payload_of
+from .subscribers import Subscribers
 
 _log = logging.getLogger(__name__)
 
@@ -120,6 +121,7 @@ class Relay:
         self._client: Client | None = None
         self._given: Sequence[str] = ()
         """The discovered nodes at the time when the client was created."""
+        self._subscribers = Subscribers()
         self._listeners: Mapping[str, Collection[str]] = {}
         """The subscribers of each topic."""
         self._batched: Mapping[str, Collection[str]] = {}
@@ -339,12 +341,7 @@ class Relay:
             if outdated is not None:
                 await outdated.close()
         found = await self._client.participants(certain=certain)
-        listeners: defaultdict[str, dict[str, str]] = defaultdict(dict)
-        for participant in found:
-            for topic in participant.topics:
-                # A renamed service is registered under two names, and gets each event under only one of them.
-                listeners[topic].setdefault(participant.url, participant.name)
-        self._listeners = {topic: names.values() for topic, names in listeners.items()}
+        self._listeners = self._subscribers.by_topic(found)
         self._batched = {each.name: each.batched_topics for each in found}
         self._reachable = {each.name for each in found if each.reachable}
         self._registered = {participant.name for participant in found}

@@ -1,6 +1,7 @@
 """The relay of events beside real nodes and services, in virtual time; its tables are in memory."""
 
 import asyncio
+import re
 import time
 from collections.abc import Sequence
 from itertools import chain
@@ -69,6 +70,33 @@ def test_a_listener_that_is_registered_under_two_names_gets_each_event_once() ->
         await world.unregister("one", "stock")
         world.orders.outbox.publish()
         await world.delivered(1, 2, 3)
+
+    play(main)
+
+
+def test_a_topic_that_only_the_new_name_of_a_subscriber_has_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    async def main(world: World) -> None:
+        await world.services("one")
+        await world.register("one", "stock", "placed")
+        await world.register("one", "stock", "placed", name="depot")
+        world.orders.outbox.publish()
+        await world.delivered(1)
+        assert not caplog.records
+
+        await world.register("one", "stock", "paid", name="depot")
+        world.orders.outbox.publish()
+        await world.delivered(1, 2)
+        (warning,) = caplog.messages
+        assert "can reach depot out of order" in warning
+        assert re.search(r"outlast participants register stock http://\S+ --batch --topic paid$", warning)
+
+        await world.register("one", "stock", "paid")
+        world.stock.refuses = iter([True, False, False]).__next__
+        for topic in ("placed", "paid"):
+            world.orders.outbox.publish(topic, key="7")
+        await eventually(lambda: len(world.stock.told) == 4, within_s=120)
+        assert [*world.stock.told.values()] == [1, 2, 3, 4]
+        assert said(caplog, "out of order") == 1
 
     play(main)
 
