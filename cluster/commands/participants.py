@@ -4,11 +4,10 @@ import argparse
 from typing import Any, Final
 from urllib.parse import quote
 
-from outlast.coordinator.telemetry.printing import say
 from outlast.participants.cli.argument_types import a_text
 
 from ..http_client import Caller
-from ..local.moved_participant import tell_of_move
+from ..local.moved_participant import tell_of_move, tell_of_rename
 from ..response_checks import PARTICIPANTS, Refusal, checked, former_url, participant
 from .nodes import add_nodes, with_nodes
 from .options import add_command, add_commands, show_examples
@@ -46,9 +45,13 @@ def participants_arguments(command: argparse.ArgumentParser) -> None:
         add_nodes(action)
 
 
-async def _list(arguments: argparse.Namespace, caller: Caller) -> int:
+async def _listing(caller: Caller) -> dict[str, Any]:
     answer = await caller.anywhere("GET", "/v1/participants", within_s=_PATIENCE_S)
-    found = checked(answer, PARTICIPANTS, "a list of participants")
+    return checked(answer, PARTICIPANTS, "a list of participants")
+
+
+async def _list(arguments: argparse.Namespace, caller: Caller) -> int:
+    found = await _listing(caller)
     if arguments.json:
         print_json(found)
         return OK
@@ -82,29 +85,13 @@ async def _move(arguments: argparse.Namespace, caller: Caller) -> int:
     body = {"url": arguments.at, "batch": its["batch"], "topics": its.get("topics", [])}
     if "operations" in its:
         body["operations"] = its["operations"]
-    twins = await _subscribers_at(caller, arguments.at, its) if body["topics"] and its.get("owed") else []
-    status = await _put(arguments, caller, body)
-    for twin in twins:
-        say(
-            f"{twin} has the same URL and shares topics with {arguments.name}, for which messages were waiting. The "
-            "server now receives those too: check its data for events that it has handled under both names",
-            on_stderr=True,
-        )
-    return status
-
-
-async def _subscribers_at(caller: Caller, url: str, moving: dict[str, Any]) -> list[str]:
-    """The names at `url` that have been getting their own deliveries of the events for `moving`."""
-    answer = await caller.anywhere("GET", "/v1/participants", within_s=_PATIENCE_S)
-    return [
-        each["name"]
-        for each in checked(answer, PARTICIPANTS, "a list of participants")["participants"]
-        if each["url"] == url.rstrip("/") != moving["url"] and set(each.get("topics", ())) & set(moving["topics"])
-    ]
+    return await _put(arguments, caller, body)
 
 
 async def _put(arguments: argparse.Namespace, caller: Caller, body: dict[str, Any]) -> int:
-    if not body["topics"]:
+    topics = body["topics"]
+    before = (await _listing(caller))["participants"] if topics else []
+    if not topics:
         del body["topics"]  # older versions reject this field
     answer = await caller.anywhere("PUT", _path(arguments), body=body, within_s=_PATIENCE_S)
     its = participant(answer)
@@ -112,6 +99,7 @@ async def _put(arguments: argparse.Namespace, caller: Caller, body: dict[str, An
         print_json(its)
     else:
         print(f"{its['name']} is registered at {its['url']}")
+    tell_of_rename(arguments.name, its["url"], topics, before)
     await tell_of_move(arguments.name, former_url(answer), ca=arguments.ca)
     return OK
 

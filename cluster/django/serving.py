@@ -5,6 +5,7 @@ import signal
 from argparse import ArgumentParser
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
+from dataclasses import asdict
 from typing import Any, NamedTuple
 
 import uvloop
@@ -22,7 +23,7 @@ from outlast.participants.server import Participant, start
 from outlast.participants.server.reload_signal import ReloadSignal
 from outlast.participants.settings import ServerSettings
 
-from ..local.moved_participant import tell_of_move
+from ..local.moved_participant import tell_of_move, tell_of_rename
 from ..local.ports import HOST
 
 
@@ -107,9 +108,11 @@ async def _started(planned: _Planned) -> Participant:
 async def _register(client: Client, cluster: ClusterConfig, config: ServiceConfig, participant: Participant) -> None:
     """Wait for the cluster however long that takes, since everything starts at once after a reboot."""
     name, url = config.service.name, config.options.get("URL", participant.url)
-    is_waiting = False
+    is_waiting, before = False, None
     while True:
         try:
+            if before is None:  # asked only once, because a registration that seems to fail may have taken effect
+                before = await client.participants() if participant.topics else ()
             found = await client.register(
                 name, url, batch=True, topics=participant.topics, operations=participant.operations
             )
@@ -121,5 +124,7 @@ async def _register(client: Client, cluster: ClusterConfig, config: ServiceConfi
         except ClientError as error:
             raise CommandError(f"the service {name} could not be registered: {error}") from error
     say(f"registered as {name}")
+    siblings = {each.service.name for each in service_configs()} - {name}  # certainly not former names of this service
+    tell_of_rename(name, found.url, participant.topics, [asdict(each) for each in before if each.name not in siblings])
     if "PORT" in config.options:  # otherwise, every start moves the service
         await tell_of_move(name, found.former_url, ca=cluster.ca)

@@ -12,6 +12,7 @@ from outlast.coordinator.levels import OLDEST, PROTOCOL_LEVELS
 from outlast.coordinator.protocol.causes import cause_in
 
 from ..http_client import ApiResponse, Caller, Unreachable
+from ..local.moved_participant import rename_warning
 from ..response_checks import NODE, PAGE, PARTICIPANTS, TRANSACTION, Shape, awaited, fits
 from . import expiry
 from .capacity import judge_capacity
@@ -428,18 +429,9 @@ def _participants(facts: ClusterFacts, limit_s: float) -> Iterable[Finding]:
 
 def _rename_caution(down: dict[str, Any], facts: ClusterFacts) -> str:
     """A caution against moving a subscriber to a server that has already handled its events under another name."""
-    topics = set(down.get("topics", ()))
-    names = [
-        each["name"]
-        for each in facts.participants or ()
-        if topics and each["reachable"] and each["url"] != down["url"] and topics.issubset(each.get("topics", ()))
-    ]
-    if not names:
-        return ""
-    return (
-        f". But if {down['name']} was renamed to {' or '.join(names)}, the service would then handle events twice: "
-        "see how to rename a subscriber in `outlast help EVENTS`"
-    )
+    warnings = (rename_warning(down, each) for each in facts.participants or () if each["reachable"])
+    # Every subscriber of a popular topic may match, and the advice is the same for all of them.
+    return next((f". But {warning}" for warning in warnings if warning is not None), "")
 
 
 def in_flight(txn: Mapping[str, Any], now: float) -> InFlight:

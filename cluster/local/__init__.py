@@ -9,7 +9,7 @@ starting           waits until a new process listens and has joined
 end_with_owner     makes a process exit when its owner does
 reloading          restarts a command when the code changes
 service            runs a participant as a process
-moved_participant  warns when a registration changes a participant's URL
+moved_participant  warns when a registration moves a participant or renames a subscriber
 kill_on_request    lets the web UI kill nodes of a local cluster
 in_process         runs a node and participants inside a test's process
 settling           finds the unfinished work of such a node, for `settle`

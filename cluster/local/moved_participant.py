@@ -24,28 +24,45 @@ async def tell_of_move(name: str, former_url: str | None, *, ca: Path | None = N
     say(line, on_stderr=True)
 
 
+def rename_warning(old: Mapping[str, Any], new: Mapping[str, Any], *, same_server: bool = False) -> str | None:
+    """The warning for two participants that may be one renamed subscriber with two URLs, or None.
+
+    same_server: one of the two is moving to or from the other's URL. Without that evidence, `new` must have all topics
+        of `old`. Two unrelated subscribers can look the same, so this is only a warning.
+    """
+    topics = set(old.get("topics", ()))
+    shared = topics.intersection(new.get("topics", ()))
+    if old["url"] == new["url"] or not shared or not (same_server or shared == topics):
+        return None
+    return (
+        f"{old['name']} and {new['name']} both subscribe to {', '.join(sorted(shared))}, and each gets its own copy of "
+        "the events that are published while their URLs differ. If they are two names of one service, it can handle "
+        "those events twice: see how to rename a subscriber in `outlast help EVENTS`"
+    )
+
+
 def tell_of_rename(name: str, url: str, topics: Collection[str], registered: Sequence[Mapping[str, Any]]) -> None:
-    """Warn on stderr if registering `name` at `url` may give one subscriber two names with different URLs.
+    """Warn on stderr if registering `name` at `url` may make a renamed subscriber handle events twice.
 
     registered: the cluster's participants before the registration.
 
-    A renamed subscriber cannot be told from a second subscriber of the same topics, so this is only a warning, and is
-    not repeated when the subscriber restarts.
+    An ordinary restart does not repeat the warning.
     """
-    own = next((each for each in registered if each["name"] == name), None)
+    before = next((each for each in registered if each["name"] == name), None)
+    after = {"name": name, "url": url, "topics": topics}
     for other in registered:
-        its = set(other.get("topics", ()))
-        if other is own or other["url"] == url or its.isdisjoint(topics):
+        if other is before:
             continue
-        is_new_twin = own is None and its == set(topics)
-        is_left_behind = own is not None and own["url"] == other["url"]
-        if is_new_twin or is_left_behind:
-            say(
-                f"{other['name']} at {other['url']} also subscribes to {', '.join(sorted(its.intersection(topics)))}, "
-                f"so each event goes to both {other['name']} and {name}. If these are two names of one service, it "
-                "can handle events twice: see how to rename a subscriber in `outlast help EVENTS`",
-                on_stderr=True,
-            )
+        if before is None:
+            warning = rename_warning(other, after)
+        elif other["url"] == before["url"]:  # it leaves the other name behind
+            warning = rename_warning(other, after, same_server=True)
+        elif other["url"] == url and before["owed"]:  # it brings its waiting events to the other name's server
+            warning = rename_warning(before, other, same_server=True)
+        else:
+            continue
+        if warning is not None:
+            say(warning, on_stderr=True)
 
 
 async def _answers(url: str, ca: Path | None) -> bool:

@@ -394,7 +394,7 @@ def test_the_advice_to_move_a_subscriber_warns_if_it_may_have_been_renamed(topic
     old = {"name": "stock", "url": "http://s", "reachable": False, "trouble": "down", "owed": 1, "topics": ["placed"]}
     new = {"name": "depot", "url": "http://d", "reachable": True, "trouble": None, "owed": 0, "topics": topics}
     (found,) = judged(facts_of(says("n1"), participants=[old, new])).findings
-    assert ("if stock was renamed to depot" in found.todo) == is_cautioned
+    assert ("stock and depot both subscribe to placed" in found.todo) == is_cautioned
 
 
 @pytest.mark.parametrize(
