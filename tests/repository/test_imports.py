@@ -200,6 +200,7 @@ def objection(module: str, target: str) -> str | None:
     if within(module, "participants") and ours and not within(target, "participants") and target not in VOCABULARY:
         is_client = (module, target) in (
             ("participants.events.relay", "coordinator.client"),
+            ("participants.events.subscribers", "coordinator.client"),
             ("participants.server.discovery", "coordinator.client.nodes"),
         )
         return None if is_client else "participants know the vocabulary only"
