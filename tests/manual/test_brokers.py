@@ -6,7 +6,8 @@ import re
 import signal
 import sys
 from collections import Counter
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
+from decimal import Decimal
 
 import aio_pika
 import apsw
@@ -96,7 +97,7 @@ async def test_an_event_waits_for_a_queue_and_has_the_same_id_when_it_comes_twic
             await manager.close()
         found = await messages(queue)
     assert [each.message_id for each in found] == [f"shop-1-1/{TOPIC}"] * 2
-    assert {each.body for each in found} == {b'{"order": "1700"}'}
+    assert {each.body for each in found} == {b'{"order":"1700"}'}
     assert {each.delivery_mode for each in found} == {aio_pika.DeliveryMode.PERSISTENT}
 
 
@@ -112,7 +113,7 @@ class World:
             self.node = await stack.enter_async_context(running())
             stock = Operations()
             stock.on(TOPIC)(pack)
-            packed = "CREATE TABLE packed(gid TEXT PRIMARY KEY NOT NULL, number)"
+            packed = "CREATE TABLE packed(gid TEXT PRIMARY KEY NOT NULL, number, amount)"
             services = (("orders", Operations(), ""), ("stock", stock, packed), ("mail", stock, packed))
             for name, operations, schema in services:
                 manager = SqliteManager(self.folder / f"{name}.db", operations, first_schema=schema)
@@ -145,8 +146,8 @@ class World:
             program.kill()
             await program.wait()
 
-    def publish(self, numbers):
-        rows = [(TOPIC, f"k{n % KEYS}", f'{{"order": {n}}}') for n in numbers]
+    def publish(self, numbers, amount=0):
+        rows = [(TOPIC, f"k{n % KEYS}", f'{{"order": {n}, "amount": {amount}}}') for n in numbers]
         with apsw.Connection(str(self.folder / "orders.db")) as db:
             db.set_busy_timeout(10_000)
             db.executemany("INSERT INTO outlast_outbox(topic, key, data) VALUES (?, ?, ?)", rows)
@@ -164,8 +165,8 @@ class World:
         await eventually(lambda: len(self.packed()) >= count, f"{count} events", within_s=PATIENCE_S, pause_s=0.05)
 
 
-def pack(branch, order: int):
-    branch.execute("INSERT INTO packed VALUES (?, ?)", (branch.gid, order))
+def pack(branch, order: int, amount: Decimal = Decimal(0)):
+    branch.execute("INSERT INTO packed VALUES (?, ?, ?)", (branch.gid, order, str(amount)))
 
 
 async def repeat(channel):
@@ -291,3 +292,16 @@ async def test_an_event_with_unusual_data_is_never_forwarded_as_null(rabbitmq, c
     await manager.close()
     assert isinstance(answer, Done) == bool(sent)
     assert [each.body for each in await messages(await queue_of(channel, "mail"))] == sent
+
+
+async def test_an_amount_keeps_all_its_digits_on_the_way_through_rabbitmq(rabbitmq, channel, tmp_path):
+    amount = "1.000000000000000001"
+    async with World(tmp_path, rabbitmq) as world:
+        seen = await queue_of(channel, "seen")
+        await world.start()
+        world.publish([1], amount)
+        await world.arrive(1)
+        (message,) = await messages(seen)
+        assert amount.encode() in message.body
+        with closing(apsw.Connection(str(tmp_path / "stock.db"))) as db:
+            assert db.execute("SELECT amount FROM packed").get == amount
