@@ -134,6 +134,7 @@ class SqliteBranch:
         "_tables",
         "_wanted",
         "_watchdog",
+        "blocked",
         "branch",
         "gid",
         "statement",
@@ -158,6 +159,8 @@ class SqliteBranch:
         self._savepoints: Savepoints | None = None
         self.statement: _Statement = ("", ())
         """The most recent statement."""
+        self.blocked: Blocked | None = None
+        """The refusal for the first statement that met a locked row, even if the operation has caught its error."""
 
     @property
     def idempotency_key(self) -> str:
@@ -182,7 +185,12 @@ class SqliteBranch:
         if ";" in sql.rstrip("; \n"):
             self._several.append(cursor)
         self.statement = sql, parameters
-        return cursor.execute(sql, parameters, prepare_flags=_OPERATIONS_OWN)
+        try:
+            return cursor.execute(sql, parameters, prepare_flags=_OPERATIONS_OWN)
+        except apsw.ConstraintError as error:
+            if self.blocked is None and (table := _locked_table(error)) is not None:
+                self.blocked = Blocked(table, statement=self.statement)
+            raise
 
     def one(self, sql: str, parameters: Sequence[Value] = ()) -> tuple[Any, ...] | None:
         """Runs SQL, and returns the first row, or None if there is none."""
@@ -448,6 +456,8 @@ class Worker:
             finally:
                 self.watchdog.end()
             branch.require_all_run()
+            # A guard's error looks like a duplicate key. Ignoring it would rely on a row that may never be committed.
+            refusal = branch.blocked
         except apsw.BusyError as error:
             # The error comes from another database, because this transaction already holds the write lock here.
             _log.warning("the operation of branch %s of %s found a database busy: %s", branch.branch, branch.gid, error)
@@ -477,8 +487,10 @@ class Worker:
         if self._denied is not None:
             # The operation tried something that is not allowed; its own handling of the error does not matter.
             return Refuse(f"not_allowed: {self._denied}")
-        if (table := _locked_table(error)) is not None:
+        if branch.blocked is not None:
             # The operation may have mistaken the guard's error for a duplicate key, which is not retryable.
+            return branch.blocked
+        if (table := _locked_table(error)) is not None:  # a cursor has run the statement after `execute` returned
             return Blocked(table, statement=branch.statement)
         match error:
             case Refuse():

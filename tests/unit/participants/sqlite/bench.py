@@ -65,12 +65,15 @@ def open_account(branch: SqliteBranch, name: str, how: str = "") -> None:
     try:
         branch.execute("INSERT INTO account VALUES (?, 0, NULL)", (name,))
     except apsw.ConstraintError:
-        if how == "another":
-            branch.execute("INSERT INTO account VALUES (?, 0, NULL)", (f"{name}-2",))
-        elif how == "raise":
+        if how == "ignore":
+            return
+        if how == "raise":
             raise LookupError(name) from None
-        else:
+        if how != "refuse later":
             raise Refuse("duplicate_account") from None
+    else:
+        return
+    raise Refuse("duplicate_account")
 
 
 WORKED: list[str] = []

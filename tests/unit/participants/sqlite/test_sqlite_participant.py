@@ -176,7 +176,7 @@ async def test_a_coroutine_is_refused_as_an_operation(bench):
         assert (type(answer), answer.reason) == (Refused, "is_async: an async operation does nothing on SQLite")
 
 
-@pytest.mark.parametrize("how", ["refuse", "raise"])
+@pytest.mark.parametrize("how", ["refuse", "refuse later", "raise"])
 async def test_an_operation_that_takes_a_lock_for_a_duplicate_is_refused_as_locked(bench, how):
     """The row may never come: the other branch has only prepared it."""
     first = await bench.prepare(op="open", name="dee")
@@ -184,13 +184,25 @@ async def test_an_operation_that_takes_a_lock_for_a_duplicate_is_refused_as_lock
     step = await bench.do(op="open", name="dee", how=how)
     assert isinstance(step, Pending)
     assert step.reason.startswith("locked: account: held by")
-    assert isinstance(await bench.prepare(op="open", name="dee", how="another"), Prepared), "it may know a way out"
     await bench.commit(first.gid)
     refused = await bench.prepare(op="open", name="dee", how=how)
     assert (refused.reason, refused.retryable) == (
-        "duplicate_account" if how == "refuse" else "operation_failed",
+        "operation_failed" if how == "raise" else "duplicate_account",
         False,
     )
+
+
+async def test_an_operation_that_ignores_duplicates_does_not_succeed_on_a_locked_row(bench):
+    """Otherwise it would report a row as stored that disappears when the other branch aborts."""
+    first = await bench.prepare(op="open", name="dee")
+    assert locked(await bench.prepare(op="open", name="dee", how="ignore"))
+    step = await bench.do(op="open", name="dee", how="ignore")
+    assert isinstance(step, Pending)
+    assert step.reason.startswith(f"locked: account: held by transaction {first.gid}")
+    await bench.abort(first.gid)
+    for _ in ("new", "a real duplicate"):
+        assert isinstance(await bench.do(op="open", name="dee", how="ignore"), Done)
+        assert bench.balance("dee") == 0
 
 
 async def test_a_repeated_prepare_gets_the_recorded_refusal(bench):
