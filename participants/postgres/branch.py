@@ -23,6 +23,7 @@ _COMES_FIRST: Final = re.compile(
     r"\s*set\s+(?:(?:local\s+|session\s+)?transaction_(?:isolation|read_only|deferrable)|transaction)\b", re.IGNORECASE
 )
 _ISOLATION_LEVEL: Final = re.compile(r"read\s+(?:un)?committed|repeatable\s+read|serializable", re.IGNORECASE)
+_LOCK_TABLE: Final = re.compile(r"(?:^|;)\s*lock\s", re.MULTILINE)
 _CHANGED: Final = re.compile(r"(?:INSERT \d+|UPDATE|DELETE|MERGE|COPY) [1-9]")
 
 
@@ -45,6 +46,7 @@ class PostgresBranch(Publishes):
         "branch",
         "gid",
         "leaves",
+        "locks",
         "wrote",
     )
 
@@ -57,6 +59,8 @@ class PostgresBranch(Publishes):
         """The branch is known to have changed data. If this is false, the database is asked."""
         self.leaves = False
         """The branch may leave advisory locks or prepared statements in the session, which outlive the transaction."""
+        self.locks = False
+        """The branch may hold an advisory lock or a table lock, neither of which gives it a transaction id."""
         self._begin_again = begin_again
         self._unused = True
         """The operation has run no statement yet, except for the savepoints of its sessions."""
@@ -191,4 +195,6 @@ class PostgresBranch(Publishes):
         text = query.lower()
         if "advisory_lock" in text or "prepare " in text or "deallocate" in text:
             self.leaves = True
+        if "lock" in text and ("advisory_xact_lock" in text or _LOCK_TABLE.search(text)):
+            self.locks = True
         return connection

@@ -12,6 +12,9 @@ A branch that changed nothing has no transaction id. It is not prepared, which w
 which also discards side effects such as NOTIFY. Its read-only row is inserted in a separate transaction, which waits
 for no sync unless there are standbys. Under SERIALIZABLE a read is valid only once its transaction has committed, so
 there the branch is committed instead.
+
+Two kinds of branches have no transaction id but must be prepared: one that has taken an advisory lock or a table lock,
+which must last until the decision, and one that has written to a foreign table. postgres_fdw rejects that prepare.
 """
 
 from functools import partial
@@ -35,8 +38,15 @@ _LAZILY: Final = (
 """
 
 _WHAT_IT_WAS: Final = (
-    "SELECT pg_current_xact_id_if_assigned() IS NOT NULL, current_setting('transaction_isolation') = 'serializable'"
+    "SELECT pg_current_xact_id_if_assigned() IS NOT NULL, current_setting('transaction_isolation') = 'serializable',"
+    " current_setting('transaction_read_only') = 'off', EXISTS(SELECT FROM pg_foreign_table)"
 )
+
+_WROTE_FOREIGN_TABLE: Final = (
+    "SELECT EXISTS(SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation"
+    " WHERE pid = pg_backend_pid() AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock'))"
+)
+"""A separate query, because reading `pg_locks` copies all locks of the server."""
 
 
 def statements(schema: str) -> str:
@@ -73,17 +83,20 @@ class Work:
             result = await self._operations.result(branch, payload, within_s=within_s, most=most)
             if branch.wrote or branch.events:
                 return result, True, False
-            return result, *await connection.fetchrow(_WHAT_IT_WAS)
+            has_id, serializable, may_write, has_foreign_tables = await connection.fetchrow(_WHAT_IT_WAS)
+            if has_id or (branch.locks and may_write):  # a READ ONLY transaction could not insert its marker
+                return result, True, False
+            return result, has_foreign_tables and await connection.fetchval(_WROTE_FOREIGN_TABLE), serializable
 
-        result, wrote, serializable = await self._runner.operate(connection, branch, begin, operation)
+        result, prepares, serializable = await self._runner.operate(connection, branch, begin, operation)
         shown = None if result is None else result.decode()
         values = f"{literal(gid.cluster)}, {gid.number}, {literal(key.branch)}, {literal(shown)}"
-        if wrote:
+        if prepares:
             last = f"{OWN_USER}; SET CONSTRAINTS ALL IMMEDIATE; EXECUTE outlast_mark({values}); RESET ALL; {named(key)}"
             last += f"; PREPARE TRANSACTION '{transaction_name(*key)}'"
         else:
             last = f"{OWN_USER}; RESET ALL; COMMIT" if serializable else "ROLLBACK"
             last += f"; {begin}; EXECUTE outlast_keep({values}); COMMIT"
-        await self._runner.end(connection, key, last, "PREPARE TRANSACTION" if wrote else "COMMIT", what="prepared")
-        vote = Prepared if wrote else ReadOnly
+        await self._runner.end(connection, key, last, "PREPARE TRANSACTION" if prepares else "COMMIT", what="prepared")
+        vote = Prepared if prepares else ReadOnly
         return vote(gid=key.gid, branch=key.branch, result=result)

@@ -518,6 +518,41 @@ async def test_locks_of_a_prepared_branch_survive_a_server_kill(bench, postgres,
     await only_one_decides(bench, restarts, read)
 
 
+async def test_a_branch_that_only_takes_a_lock_holds_it_until_the_decision(bench):
+    held = "SELECT count(*) FROM pg_locks WHERE pid IS NULL AND (locktype = 'advisory' OR mode = 'ShareLock')"
+    for lock in ("SELECT pg_advisory_xact_lock(7)", "SELECT 1;\nLock Table account IN SHARE MODE"):
+        assert isinstance(await bench.prepare(gid := bench.gid(), op="sql", statements=[lock]), Prepared)
+        assert await bench.other.fetchval(held) == 1
+        assert await bench.commit(gid) == acked(gid)
+        assert await bench.other.fetchval(held) == 0
+    cannot_write = ["SET TRANSACTION READ ONLY", "SELECT pg_advisory_xact_lock(7)"]
+    assert isinstance(await bench.prepare(bench.gid(), op="sql", statements=cannot_write), ReadOnly)
+
+
+async def test_a_write_to_a_foreign_table_is_not_mistaken_for_a_read(bench):
+    """It assigns no transaction id. A read-only vote would roll the write back, or commit it before the decision."""
+    where = "SELECT current_setting('unix_socket_directories'), current_database(), current_user"
+    host, database, user = await bench.other.fetchrow(where)
+    await bench.other.execute(
+        "CREATE EXTENSION postgres_fdw;"
+        f"CREATE SERVER itself FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '{host}', dbname '{database}');"
+        f"CREATE USER MAPPING FOR CURRENT_USER SERVER itself OPTIONS (user '{user}');"
+        "CREATE FOREIGN TABLE remote(name text, balance int) SERVER itself OPTIONS (table_name 'account')"
+    )
+    try:
+        for level in ("READ COMMITTED", "SERIALIZABLE"):
+            begin = f"SET TRANSACTION ISOLATION LEVEL {level}"
+            vote = await bench.prepare(bench.gid(), op="sql", statements=[begin, "SELECT * FROM remote"])
+            assert isinstance(vote, ReadOnly)
+            write = "UPDATE remote SET balance = 0; SELECT 1"  # as in a session, the command tag is not seen
+            vote = await bench.prepare(bench.gid(), op="sql", statements=[begin, write])
+            assert isinstance(vote, Refused)
+            assert vote.reason.startswith("not_supported: cannot PREPARE")
+            assert await bench.balance("ann") == 100
+    finally:
+        await bench.other.execute("DROP EXTENSION postgres_fdw CASCADE")
+
+
 async def test_no_abort_is_acked_while_abandoned_work_may_still_prepare(brisk):
     """A holder has the key, abandoned work waits for it: whoever comes first, the aborted branch is not prepared."""
     gid = brisk.gid()
