@@ -235,8 +235,10 @@ def _require_complete(call: RunningCall, value: object) -> None:
     for session in (getattr(each, "sync_session", each) for each in call.lent):
         if not hasattr(session, "readded"):  # not a `BranchSession`, whose module needs SQLAlchemy
             continue
-        if session.new:
-            call.fail("not_entered", f"added an object to a session after its block: add it inside `{with_of(call)}`")
+        if session.new or session.dirty or session.deleted:
+            call.fail(
+                "not_entered", f"added or deleted an object after its session's block: do that inside `{with_of(call)}`"
+            )
         if session.block.commit_lost:
             call.fail("not_awaited", "called session.commit() without await, so a rollback undid that work: await it")
     if call.mistake is not None:

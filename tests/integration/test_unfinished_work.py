@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import text
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from outlast import Refuse, testing
 from outlast.participants.calls import call, running
@@ -157,6 +158,32 @@ async def test_work_that_can_complete_does_so_inside_the_branch(bench, function)
     for paid, role in enumerate(ROLES, 1):
         assert await run_as(bench, role, function) is None, role
         assert await bench.balance("ann") == 100 - paid
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Account(Base):
+    __tablename__ = "account"
+    name: Mapped[str] = mapped_column(primary_key=True)
+    balance: Mapped[int]
+
+
+@pytest.mark.parametrize("change", ["insert", "update", "delete"])
+async def test_a_change_given_to_a_session_after_its_block_is_refused(postgres_bench, change):
+    def work(branch):
+        with branch.session() as session:
+            ann = session.get(Account, "ann")
+        if change == "delete":
+            session.delete(ann)
+        elif change == "update":
+            ann.balance -= 1
+            session.add(ann)
+        else:
+            session.add(Account(name="dan", balance=0))
+
+    assert str(await run_as(postgres_bench, "operation", work)).startswith("not_entered: ")
 
 
 async def test_a_plain_function_may_publish(bench):
