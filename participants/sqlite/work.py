@@ -13,7 +13,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
@@ -127,6 +127,7 @@ class SqliteBranch:
     __slots__ = (
         "_cursors",
         "_db",
+        "_finished",
         "_locks",
         "_over",
         "_savepoints",
@@ -154,6 +155,8 @@ class SqliteBranch:
         self._cursors: list[apsw.Cursor] = []
         self._several: list[apsw.Cursor] = []
         """The cursors that may have been given several statements."""
+        self._finished = 0
+        """How many of the cursors `_finish_writes` has examined."""
         self._over = False
         self._watchdog = watchdog
         self._savepoints: Savepoints | None = None
@@ -234,8 +237,21 @@ class SqliteBranch:
     def savepoints(self) -> Savepoints:
         """For adapters whose savepoints are not blocks."""
         if self._savepoints is None:
-            self._savepoints = Savepoints(self.live_connection)
+            self._savepoints = Savepoints(self._finish_writes)
         return self._savepoints
+
+    def _finish_writes(self) -> apsw.Connection:
+        """Returns the connection, ready for a savepoint, which SQLite rejects while a RETURNING has unread rows.
+
+        Closing the cursor loses nothing but those rows: a statement makes all its changes before it returns the first.
+        """
+        db = self.live_connection()
+        for cursor in self._cursors[self._finished :]:
+            with suppress(apsw.CursorClosedError, apsw.ExecutionCompleteError):
+                if not cursor.is_readonly and cursor not in self._several:  # `require_all_run` checks those
+                    cursor.close()
+        self._finished = len(self._cursors)
+        return db
 
     def live_connection(self) -> apsw.Connection:
         """The connection, for adapters. Raises if the operation is over, or if its transaction has been rolled back."""

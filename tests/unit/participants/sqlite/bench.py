@@ -60,6 +60,16 @@ def other_half(branch: SqliteBranch, done: None, statements: str) -> None:
     half(branch, statements)
 
 
+@operations.operation("around_savepoint")
+def around_savepoint(branch: SqliteBranch, statement: str) -> None:
+    """Runs the statement before and inside a savepoint, and reads at most its first row."""
+    branch.execute(statement)
+    names = branch.execute("SELECT name FROM account")
+    with branch.transaction():
+        branch.one(statement)
+    assert len(list(names)) == 3, "a query stays open"
+
+
 @operations.operation("open")
 def open_account(branch: SqliteBranch, name: str, how: str = "") -> None:
     try:

@@ -170,6 +170,12 @@ async def test_comments_after_the_last_statement_are_not_statements(bench, end):
     assert isinstance(await bench.prepare(op="half", statements=f"{TAKES}{end}"), Prepared)
 
 
+async def test_a_write_with_unread_rows_does_not_prevent_a_savepoint(bench):
+    everybody = "UPDATE account SET balance = balance - 1 RETURNING balance"
+    assert isinstance(await bench.do(op="around_savepoint", statement=everybody), Done)
+    assert bench.rows("SELECT balance FROM account") == [(98,)] * 3
+
+
 async def test_a_coroutine_is_refused_as_an_operation(bench):
     for ask in (bench.prepare, bench.do):
         answer = await ask(op="later")
