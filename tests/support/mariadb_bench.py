@@ -13,13 +13,13 @@ from outlast.participants.manager import Unavailable
 from outlast.participants.mariadb import MariaDbBranch, MariaDbManager, MariaDbSettings, Misconfigured
 from outlast.participants.mariadb.errors import STATEMENT_TIMEOUT, code_of
 from outlast.participants.mariadb.flavor import flavor_of
-from outlast.participants.mariadb.names import marker_statement, xid_of
+from outlast.participants.mariadb.names import marker_statement, named, xid_in, xid_of
 from outlast.participants.operations import Operations, Refuse
 from tests import ROOT
 from tests.support import reservation_contract, step_contract
 from tests.support.books import MariaDbBooks
 from tests.support.breaking import Breaking
-from tests.support.mariadb import connect
+from tests.support.mariadb import connect, innodb_shows
 from tests.support.prepared_contract import Bench, acked
 from tests.support.world import eventually
 
@@ -182,6 +182,21 @@ class MariaDbBench(Bench):
         yield
         await stranger.run("XA ROLLBACK 'theirs'")
         await stranger.close()
+
+    async def roll_back_manually(self, gid, branch):
+        """Follows the steps in the manual."""
+        xids = map(xid_in, await self.sql(self.flavor.recover))
+        ((xid, owner),) = [
+            (xid, its.owner) for xid in xids if (its := named(xid, database=self.database)) and its.key == (gid, branch)
+        ]
+
+        async def is_released():
+            return not await innodb_shows(self.other, f"trx_mysql_thread_id = {owner}")
+
+        if not self.flavor.detaches:
+            await self.sql(f"KILL {owner}")
+            await eventually(is_released, "the owner of the branch is gone")
+        await self.sql(f"XA ROLLBACK {xid.sql}")
 
     async def enlist(self, gid, branch, account, amount, *, marker=True):
         await (await self.enlisted(gid, branch, account, amount, marker=marker)).close()

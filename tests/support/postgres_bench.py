@@ -140,6 +140,9 @@ class PostgresBench(Bench):
         yield
         await self.other.execute("ROLLBACK PREPARED 'theirs'")
 
+    async def roll_back_manually(self, gid, branch):
+        await self.other.execute(f"ROLLBACK PREPARED '{transaction_name(gid, branch)}'")
+
     async def enlist(self, gid, branch, account, amount, *, marker=True):
         connection = await asyncpg.connect(self.dsn)
         try:

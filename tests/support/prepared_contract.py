@@ -31,13 +31,14 @@ from outlast.coordinator.protocol.messages import (
     StaleEpoch,
     Stamp,
 )
-from outlast.participants.manager import Envelope, InDoubt
+from outlast.participants.manager import Envelope, InDoubt, Unavailable
 from outlast.participants.operations import Operations
 from outlast.participants.prepared import NOT_ENLISTED, PreparedManager, PreparedSettings, lock_watch
 from outlast.participants.prepared.connection_queue import ConnectionQueue, Rank
 from outlast.participants.server import start
 from outlast.participants.server.intake import Intake
 from outlast.participants.settings import ServerSettings
+from tests.support.nodes import running
 from tests.support.world import eventually
 
 
@@ -205,6 +206,52 @@ class PreparedContract:
         assert await bench.balance("bob") == 100
         assert await bench.rows() == {(kept, "b"): "committed", (dropped, "b"): "aborted"}
         assert await bench.manager.in_doubt() == []
+
+    @pytest.mark.parametrize("shared", ["database", "server"])
+    async def test_a_manual_rollback_raises_an_alarm_although_another_participant_shares_the_records(
+        self, bench, shared, monkeypatch, caplog
+    ):
+        """If the other participant's floor passed the branch, its missing record would look like a pruned one."""
+        late = bench.new_manager()
+        other = late if shared == "server" else bench.new_manager()
+        handle, delayed = late.handle, True
+
+        async def delay_commits(batch):
+            if delayed and any(type(message) is Commit and message.branch == "late" for message, _ in batch):
+                raise Unavailable("the commit is delayed")
+            return await handle(batch)
+
+        async def pay(participant, account, wait):
+            branch = {"participant": participant, "payload": {"op": "pay", "account": account, "amount": 10}}
+            txn = (await node.submit(branches=[branch], wait=wait, timeout_s=120)).json
+            assert txn["decision"] == "commit"
+            return txn["gid"]
+
+        monkeypatch.setattr(late, "handle", delay_commits)
+        async with contextlib.AsyncExitStack() as stack:
+            urls = {}
+            for manager in {late, other}:
+                server = await start(manager)
+                stack.push_async_callback(server.stop)
+                urls[manager] = server.url
+            node = await stack.enter_async_context(running())
+            await node.register("late", urls[late])
+            await node.register("other", urls[other])
+
+            gid = await pay("late", "ann", "decided")
+            await bench.roll_back_manually(gid, "late")
+            await pay("other", "bob", "ended")
+            await other.tidy()  # saves the floor
+            delayed = False
+
+            async def answered():
+                txn = await node.show(gid)
+                return txn if txn["state"] == "committed" or "heuristic" in txn else None
+
+            txn = await eventually(answered, "the commit is answered")
+            assert await bench.balance("ann") == 100
+            assert (txn["state"], txn.get("heuristic")) == ("committing", "contradicted")
+            assert f"ALARM: branch late of {gid}" in caplog.text
 
     async def test_another_participant_of_the_database_may_get_any_message(self, bench):
         """What one remembers is no longer true once the other has ended it."""

@@ -32,9 +32,7 @@ from outlast.participants.postgres import Misconfigured, PostgresBranch, Postgre
 from outlast.participants.postgres.database import PostgresDatabase
 from outlast.participants.postgres.names import NAME_LIMIT_BYTES, marker_statement, transaction_name
 from outlast.participants.rules.branch import BranchRecord, State
-from outlast.participants.server import start
 from tests import ROOT
-from tests.support.nodes import running
 from tests.support.pooler import Pooler
 from tests.support.postgres_bench import (
     SETTINGS,
@@ -389,53 +387,6 @@ async def test_a_branch_ended_manually_is_acknowledged_or_raises_an_alarm(bench,
     assert "ALARM" not in caplog.text
     assert await bench.commit(rolled_back) == Contradicted(gid=rolled_back, branch="b", state="unknown")
     assert "by hand" in caplog.text
-
-
-@pytest.mark.parametrize("shared", ["database", "server"])
-async def test_a_manual_rollback_raises_an_alarm_although_another_participant_shares_the_records(
-    bench, shared, monkeypatch, caplog
-):
-    """If the other participant's floor passed the branch, its missing record would look as if it had been pruned."""
-    late = bench.new_manager()
-    other = late if shared == "server" else bench.new_manager()
-    handle, delayed = late.handle, True
-
-    async def delay_commits(batch):
-        if delayed and any(type(message) is Commit and message.branch == "late" for message, _ in batch):
-            raise Unavailable("the commit is delayed")
-        return await handle(batch)
-
-    async def pay(participant, account, wait):
-        branch = {"participant": participant, "payload": {"op": "pay", "account": account, "amount": 10}}
-        txn = (await node.submit(branches=[branch], wait=wait, timeout_s=120)).json
-        assert txn["decision"] == "commit"
-        return txn["gid"]
-
-    monkeypatch.setattr(late, "handle", delay_commits)
-    async with contextlib.AsyncExitStack() as stack:
-        urls = {}
-        for manager in {late, other}:
-            server = await start(manager)
-            stack.push_async_callback(server.stop)
-            urls[manager] = server.url
-        node = await stack.enter_async_context(running())
-        await node.register("late", urls[late])
-        await node.register("other", urls[other])
-
-        gid = await pay("late", "ann", "decided")
-        await bench.other.execute(f"ROLLBACK PREPARED '{prepared_name(gid, 'late')}'")
-        await pay("other", "bob", "ended")
-        await other.tidy()  # saves the floor
-        delayed = False
-
-        async def answered():
-            txn = await node.show(gid)
-            return txn if txn["state"] == "committed" or "heuristic" in txn else None
-
-        txn = await eventually(answered, "the commit is answered")
-        assert await bench.balance("ann") == 100
-        assert (txn["state"], txn.get("heuristic")) == ("committing", "contradicted")
-        assert f"ALARM: branch late of {gid}" in caplog.text
 
 
 async def test_two_concurrent_finishes_of_a_branch_both_succeed(bench):
