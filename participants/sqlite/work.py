@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 import apsw
@@ -121,6 +122,16 @@ class Blocked(Refuse):
         self.table, self.holder, self.statement = table, holder, statement
 
 
+@lru_cache(maxsize=256)  # once for each statement
+def _warn_of_skipped_row(table: str, sql: str) -> None:
+    _log.warning(
+        "an operation caught the error for a locked row of %s, and went on with another row: %s. If it is meant to "
+        "skip duplicates, write ON CONFLICT DO NOTHING instead, because the locked row may never be committed",
+        table,
+        sql,
+    )
+
+
 class SqliteBranch:
     """The first argument of an operation: identifies the branch (`gid`, `branch`), and runs SQL on committed data."""
 
@@ -163,7 +174,7 @@ class SqliteBranch:
         self.statement: _Statement = ("", ())
         """The most recent statement."""
         self.blocked: Blocked | None = None
-        """The refusal for the first statement that met a locked row, even if the operation has caught its error."""
+        """The refusal for a statement that met a locked row and has not succeeded since."""
 
     @property
     def idempotency_key(self) -> str:
@@ -189,11 +200,17 @@ class SqliteBranch:
             self._several.append(cursor)
         self.statement = sql, parameters
         try:
-            return cursor.execute(sql, parameters, prepare_flags=_OPERATIONS_OWN)
+            cursor.execute(sql, parameters, prepare_flags=_OPERATIONS_OWN)
         except apsw.ConstraintError as error:
             if self.blocked is None and (table := _locked_table(error)) is not None:
                 self.blocked = Blocked(table, statement=self.statement)
             raise
+        if self.blocked is not None and self.blocked.statement[0] == sql:
+            # An operation may try another row instead, such as the next free seat. That looks the same as a loop that
+            # skips duplicates, which loses the locked row, so it is allowed but reported.
+            _warn_of_skipped_row(self.blocked.table, sql)
+            self.blocked = None
+        return cursor
 
     def one(self, sql: str, parameters: Sequence[Value] = ()) -> tuple[Any, ...] | None:
         """Runs SQL, and returns the first row, or None if there is none."""

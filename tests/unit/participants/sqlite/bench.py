@@ -70,12 +70,19 @@ def around_savepoint(branch: SqliteBranch, statement: str) -> None:
     assert len(list(names)) == 3, "a query stays open"
 
 
+@operations.operation("open_if_missing")
+def open_account_if_missing(branch: SqliteBranch, name: str) -> None:
+    branch.execute("INSERT INTO account VALUES (?, 0, NULL) ON CONFLICT DO NOTHING", (name,))
+
+
 @operations.operation("open")
 def open_account(branch: SqliteBranch, name: str, how: str = "") -> None:
     try:
         branch.execute("INSERT INTO account VALUES (?, 0, NULL)", (name,))
     except apsw.ConstraintError:
-        if how == "ignore":
+        if how == "another":
+            branch.execute("INSERT INTO account VALUES (?, 0, NULL)", (f"{name}-2",))
+        if how in ("another", "ignore"):
             return
         if how == "raise":
             raise LookupError(name) from None

@@ -41,6 +41,7 @@ from outlast.participants.settings import ServerSettings
 from outlast.participants.sqlite import AlreadyOpen, SchemaUnfit, SqliteBranch, SqliteManager, SqliteSettings
 from outlast.participants.sqlite.locks import _EXCLUDES, Mode
 from outlast.participants.sqlite.schema import Key, quoted
+from outlast.participants.sqlite.work import _warn_of_skipped_row
 from tests.support.waiting import eventually
 from tests.unit.participants.sqlite.bench import (
     SCHEMA,
@@ -196,6 +197,14 @@ async def test_an_operation_that_takes_a_lock_for_a_duplicate_is_refused_as_lock
         "operation_failed" if how == "raise" else "duplicate_account",
         False,
     )
+
+
+async def test_an_operation_may_take_another_row_instead_of_a_locked_one(bench, caplog):
+    _warn_of_skipped_row.cache_clear()
+    await bench.prepare(op="open", name="dee")
+    assert isinstance(await bench.prepare(op="open", name="dee", how="another"), Prepared)
+    assert "write ON CONFLICT DO NOTHING" in caplog.text
+    assert locked(await bench.prepare(op="open_if_missing", name="dee")), "the advice must not lose the row either"
 
 
 async def test_an_operation_that_ignores_duplicates_does_not_succeed_on_a_locked_row(bench):
