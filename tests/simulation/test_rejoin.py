@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from outlast.cluster.replication.network.messages import Message
 from outlast.cluster.replication.raft.raft_log import RaftLog
 from tests.simulation.bursts import burst
 from tests.simulation.replicas import (
@@ -223,6 +224,31 @@ def test_a_cluster_is_founded_whenever_its_nodes_are_killed_meanwhile(seed: int)
             for node in NODES:
                 if cluster.rng.random() < 0.6:
                     cluster.kill(node)
+        assert await cluster.settle()
+        await cluster.until(lambda: not any(log.joining() for log in cluster.logs.values()))
+        assert not cluster.violations()
+
+    cluster.perform(main())
+
+
+def test_a_cluster_is_founded_although_replies_of_its_first_voter_are_lost() -> None:
+    """n1 becomes a voter, but the others have only its first status, which does not echo their nonces yet."""
+    is_lossy = True
+
+    class LossyRaftLog(RaftLog):
+        def say(self, peer: str, message: Message) -> None:
+            if not (is_lossy and self.node == "n1" and message["type"] == "standing" and message["echo"]):
+                super().say(peer, message)
+
+    cluster = Cluster(0, log_type=LossyRaftLog)
+
+    async def main() -> None:
+        nonlocal is_lossy
+        for node in NODES:
+            await cluster.start(node)
+        await asyncio.sleep(3.0)
+        assert [node for node, log in cluster.logs.items() if node not in log.joining()] == ["n1"]
+        is_lossy = False
         assert await cluster.settle()
         await cluster.until(lambda: not any(log.joining() for log in cluster.logs.values()))
         assert not cluster.violations()

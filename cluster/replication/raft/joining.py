@@ -276,9 +276,13 @@ class Membership:
         return self._journal.voter_set.is_majority(voters | {self._node})
 
     def ask_again(self, now_s: float) -> None:
-        """Resend this node's voter status periodically until it has joined."""
-        if not self._voter_status.is_voter and now_s >= self._next_word_s:
-            # The present leader may not know; and an older message may have overtaken the last one.
+        """Resend this node's voter status periodically, until it has joined and has a history.
+
+        The current leader may not know that this node is empty, and the last message may have been lost or overtaken.
+        In a new cluster there is no leader to repair that, and the other nodes may need the message to become voters.
+        """
+        is_settled = self._voter_status.is_voter and self._journal.has_history
+        if not is_settled and now_s >= self._next_word_s:
             self._next_word_s = now_s + self._settings.leader_fallback_s
             self._say_to_all()
 
