@@ -5,8 +5,9 @@ and decisions on transactions that are undecided in the backup. The following ru
 giving false answers.
 
 **Epochs.** Epochs are Raft terms, and a new cluster starts at term 1. The ledger therefore has a base: epoch = base +
-term. A restore sets the base far above the backup's epoch, and thus above every epoch that the lost cluster can have
-reached. No gid is issued twice, and participants do not mistake the new leader for an old one.
+term. A restore sets the base far above the backup's epoch and the epochs that participants report, and thus above every
+epoch that a lost cluster can have reached. No gid is issued twice, and participants do not mistake the new leader for
+an old one.
 
 **The range.** Between the oldest undecided transaction in the backup and the base, a gid that is not in the table may
 have existed and committed. Nothing is presumed about it. Queries get "not known yet" until the participants reveal the

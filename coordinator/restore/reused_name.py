@@ -13,9 +13,13 @@ so they also hold for participants that share a database. No gid is issued for a
 stays empty, and reaches the same conclusion after a restart.
 
 A participant that does not respond is used unchecked, because it may be down when a transaction is submitted.
+
+Two clusters that are restored from backups of one generation would also issue the same gids. A restore therefore starts
+above every epoch that the participants report (`highest_epoch`). The second rule covers those that did not respond.
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -26,7 +30,7 @@ from ..config import NodeConfig
 from ..errors import Conflict, NotLeader, OutlastError
 from ..leader.leadership import OwnLeadership
 from ..ledger.ledger import Ledger
-from ..ledger.lost_range import first_of
+from ..ledger.lost_range import base_above, first_of
 from ..ledger.verdicts import Participant
 from ..protocol.messages import Gid
 from ..reading.json_text import whole
@@ -39,6 +43,9 @@ WAIT_S: Final = 1.0
 
 RETRY_S: Final = 0.1
 """The shortest time between two queries to one participant."""
+
+RESTORE_WAIT_S: Final = 2.0
+"""How long a restore waits for the participants to report their epochs."""
 
 _GIDS_ASKED: Final = 50
 """How many of the next gids a participant is asked about. Outlast's own participants accept up to 100."""
@@ -87,11 +94,28 @@ class NameCheck:
             query.cancel()
         await asyncio.gather(*self._queries, return_exceptions=True)
 
+    async def highest_epoch(self, participants: Iterable[Participant]) -> int:
+        """The highest epoch of this cluster's name that these participants report in time; 0 if there is none."""
+        highest = 0
+
+        async def ask(participant: Participant) -> None:
+            nonlocal highest
+            with contextlib.suppress(NoAnswer):  # reconciliation reports a participant that does not respond
+                body = await self._questions.get(participant, f"/branches?gid={Gid(self._ledger.cluster, 1, 0)}")
+                epoch = whole(body.get("epoch")) or 0
+                if base_above(epoch) is not None:  # one faulty participant must not make the restore impossible
+                    highest = max(highest, epoch)
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RESTORE_WAIT_S):
+                await asyncio.gather(*map(ask, participants))
+        return highest
+
     async def require_unused(self, names: Iterable[str]) -> None:
         """Raise `Conflict` if one of these participants has served another cluster with this name, or `NotLeader`."""
         epoch = self._leadership.epoch
-        if epoch is None or self._is_restored or self._ledger.epoch_base:
-            return  # a restored cluster expects earlier records, and `inquiry.py` checks that it outranks them
+        if epoch is None or (self._is_restored and not self._ledger.epoch_base):
+            return  # a cluster that is waiting for its backup refuses the transaction anyway
         checks = self._not_passed(names, epoch)
         if self._ledger.is_fresh:
             # A transaction at any participant would take a gid that an in-doubt branch elsewhere may ask about.
@@ -172,9 +196,11 @@ class NameCheck:
             return f"it has heard from epoch {epoch}, but this cluster has never had a transaction"
         if epoch > ledger.epoch:
             return None  # the participant rejects all work of this epoch, and `delivery.py` reports why
-        ended = body.get("ended")
+        ended, floor = body.get("ended"), body.get("floor")
+        if ledger.epoch_base and floor == str(Gid(ledger.cluster, ledger.epoch_base + 1, 0)):
+            floor = None  # reconciliation raises the floor to this gid, whether or not it has been issued
         texts = [row.gid for row in self._questions.rows(body)]
-        texts += [body.get("floor") or "", *(ended if isinstance(ended, list) else ())]
+        texts += [floor or "", *(ended if isinstance(ended, list) else ())]
         for text in texts:
             gid = ledger.own_gid(text) if isinstance(text, str) else None
             if gid is not None and (
@@ -184,8 +210,14 @@ class NameCheck:
         return None
 
     def _explain(self, name: str, evidence: str) -> str:
+        remedy = (
+            "That cluster was restored from a backup too: stop it, and restore again with --above-epoch "
+            f"{self._ledger.epoch}"
+            if self._ledger.epoch_base
+            else "If this cluster has lost its data directories, put them back or restore a backup; otherwise give "
+            "this cluster another name"
+        )
         return (
             f"participant {name} has served another cluster named {self._ledger.cluster}: {evidence}. It would mistake "
-            "new transactions for that cluster's. If this cluster has lost its data directories, put them back or "
-            "restore a backup; otherwise give this cluster another name (`outlast help BACKUP`)"
+            f"new transactions for that cluster's. {remedy} (`outlast help BACKUP`)"
         )

@@ -165,7 +165,7 @@ class BackupRoutes(RouteGroup):
             header, trailer = _checked(reader.end)
             while under_way:
                 await _staged(under_way.popleft())
-            base = base_above(header.epoch, self._ledger.epoch, above)
+            base = base_above(header.epoch, self._ledger.epoch, above, await self._highest_epoch())
             if base is None:
                 raise Unprocessable(
                     f"the epoch after the restore would be too large for a gid (the backup has epoch {header.epoch}): "
@@ -187,6 +187,12 @@ class BackupRoutes(RouteGroup):
         _log.warning("restored %d transactions from a backup made at %d", header.transactions, header.made_at)
         body = {"restored": header.to_plain(), "epoch_base": base, "reconciliation": self._inquiry.status()}
         return web.Response(body=json_bytes(body), content_type=JSON_TYPE)
+
+    async def _highest_epoch(self) -> int:
+        """The highest epoch that the participants know. It is far above the backup's after an earlier restore."""
+        staged = self._ledger.restored.staged
+        in_backup = {} if staged is None else staged.ledger.participants
+        return await self._name_check.highest_epoch({**in_backup, **self._ledger.participants}.values())
 
     async def _parts(self, request: web.Request) -> AsyncIterator[bytes]:
         """The body, decompressed if need be."""

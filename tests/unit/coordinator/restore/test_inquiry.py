@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
+from outlast.cluster.local.ports import free_ports
 from outlast.cluster.replication.memory_log import MemoryLog
 from outlast.coordinator.ledger.ledger import Ledger
 from outlast.coordinator.ledger.verdicts import Participant
@@ -13,7 +14,7 @@ from outlast.coordinator.levels import NEWEST
 from outlast.coordinator.protocol.entries import Enlisted, Reconciled
 from outlast.coordinator.protocol.messages import Abort, Commit, Gid, Prepare, Stamp
 from outlast.coordinator.protocol.transaction import Branch, Transaction
-from outlast.coordinator.restore import inquiry
+from outlast.coordinator.restore import inquiry, reused_name
 from outlast.coordinator.restore.inquiry import Inquiry, looked_at
 from outlast.coordinator.restore.questions import NoAnswer, ParticipantQueries
 from outlast.coordinator.restore.reconcile import Found, Release, Wait, decide_active, decide_copied, decide_unknown
@@ -514,10 +515,73 @@ async def test_reconciliation_waits_for_branches_that_are_still_working(world):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("records_stay", "rounds_follow_at_once")
+async def test_a_second_restore_of_a_backup_reconciles_the_first_and_issues_new_gids(world, monkeypatch):
+    monkeypatch.setattr(reused_name, "RESTORE_WAIT_S", 30.0)
+    async with Life(world) as life:
+        await life.register()
+        await life.restore()
+        first = Gid.parse((await life.node.submit("a", "b", wait="ended")).json["gid"])
+    torn = str(Gid("test", first.epoch, 9))
+    for manager, branch in ((world.a, "a"), (world.b, "b")):
+        await world.say(manager, Prepare(gid=torn, branch=branch, payload=b"1"), epoch=first.epoch)
+    await world.commit(world.a, torn)
+    async with Life(world) as life:
+        await life.register()
+        await life.restore()
+        second = (await life.node.submit("a", "b", wait="ended")).json
+        assert Gid.parse(second["gid"]).epoch > first.epoch
+        assert second["decision"] == "commit"
+        await life.closed()
+        assert await world.states(torn) == {torn: "cc"}
+
+
+@pytest.mark.slow
+async def test_a_second_restore_refuses_a_participant_of_the_first_that_it_could_not_ask(world, monkeypatch):
+    monkeypatch.setattr(reused_name, "WAIT_S", 30.0)
+    async with Life(world) as life:
+        await life.restore()
+        await life.register()
+        first = Gid.parse((await life.node.submit("a", "b", wait="ended")).json["gid"])
+    async with Life(world) as life:
+        for name in "ab":
+            await life.node.register(name, f"http://127.0.0.1:{free_ports(1)[0]}")
+        await life.restore()
+        await life.register()
+        reply = await life.node.submit("a", "b")
+        assert (reply.status, reply.code) == (409, "cluster_name_reused")
+        assert f"restore again with --above-epoch {first.epoch}" in reply.json["detail"]
+
+
+@pytest.mark.slow
+async def test_a_hanging_or_faulty_participant_does_not_prevent_a_restore(world, scripted, monkeypatch):
+    monkeypatch.setattr(reused_name, "RESTORE_WAIT_S", 0.2)
+    scripted.rule = hang
+    await world.say(world.a, Abort(gid="test-5-9", branch="a"), epoch=9_999_999)
+    async with Life(world) as life:
+        await life.node.register("a", life.servers[0].url)
+        await life.node.register("b", scripted.url)
+        answer = await life.restore()
+        assert answer["epoch_base"] == answer["restored"]["epoch"] + 100_000
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("rounds_follow_at_once")
+async def test_the_floor_that_closes_the_lost_range_is_not_taken_for_another_cluster(world):
+    async with Life(world) as life:
+        await life.restore()
+        await life.register()
+        await life.closed()
+        assert (await life.node.submit("a", "b")).json.get("decision") == "commit"
+
+
+@pytest.mark.slow
 async def test_a_higher_epoch_than_ours_is_an_alarm(world, caplog):
     await world.prepare(world.a, "test-5-1")
     await world.say(world.a, Abort(gid="test-5-9", branch="a"), epoch=900_000)
     async with Life(world) as life:
+        for name in "ab":  # the restore cannot ask them for their epochs
+            await life.node.register(name, f"http://127.0.0.1:{free_ports(1)[0]}")
         await life.restore()
         await life.register()
         await eventually(lambda: "restore again with --above-epoch 900000" in caplog.text)
