@@ -51,6 +51,9 @@ KEPT_STRUCK = {
 }
 """The same, each with a disaster: `--seed 2027 --struck`."""
 
+LOSES_A_BATCH = 48
+"""In this seed's recorded run, a bank crashes and loses an unsynced batch, which few runs do."""
+
 STRUCK = Variant(classes=Classes(), caught_by=(), disaster=True, sagas=None)
 """Nothing is wrong, and every run has a disaster."""
 
@@ -60,18 +63,31 @@ STRAINED = Variant(classes=Classes(), caught_by=(), strain=True)
 CHANGING = Variant(classes=Classes(), caught_by=(), sagas=None)
 """Nothing is wrong, and the members change in every run."""
 
-NAMING = Variant(classes=Classes(checks_name=True), caught_by=(), sagas=None, naming=True)
-"""The production code, with applications that name their participants, and the check for a reused cluster name."""
+NAMING = Variant(classes=Classes(), caught_by=(), sagas=None, naming=True)
+"""The production code, with applications that name their participants."""
 
 VARIANT_SEEDS = 400
 """A known-bad variant must be caught within so many."""
 
 
+def is_kept(seed: int, variant: Variant | None) -> bool:
+    """Whether this run once found a bug, which it finds again only if nothing else about the run changes."""
+    return seed in KEPT or (variant is STRUCK and seed in KEPT_STRUCK)
+
+
+def classes_of(seed: int, variant: Variant | None) -> Classes:
+    """What the run is made of. Runs that were recorded without the check for a reused cluster name stay without it."""
+    is_recorded = is_kept(seed, variant) or seed == LOSES_A_BATCH
+    if variant is NAMING or ((variant is None or variant is STRUCK) and not is_recorded):
+        return Classes(checks_name=True)
+    return Classes() if variant is None else variant.classes
+
+
 def plan_of(seed: int, variant: Variant | None) -> Plan:
     """What goes wrong in it."""
     plan = strained(seed) if variant is not None and variant.strain else draw(seed)
-    if seed in KEPT or (variant is STRUCK and seed in KEPT_STRUCK):
-        plan = replace(plan, sagas=False)  # it shows what it has shown only if nothing else changes
+    if is_kept(seed, variant):
+        plan = replace(plan, sagas=False)
     if variant is CHANGING:
         return changing(plan, seed)
     return plan if variant is None else variant.plan(plan)
@@ -79,7 +95,7 @@ def plan_of(seed: int, variant: Variant | None) -> Plan:
 
 def one(seed: int, variant: Variant | None, *, tracing: bool = False) -> Report:
     """The run of this seed."""
-    return simulate(seed, plan_of(seed, variant), None if variant is None else variant.classes, tracing=tracing)
+    return simulate(seed, plan_of(seed, variant), classes_of(seed, variant), tracing=tracing)
 
 
 def many(seeds: Iterable[tuple[int, Variant | None]]) -> dict[str, Any]:
@@ -235,7 +251,7 @@ def main() -> int:
     if arguments.seed is not None:
         plan = plan_of(arguments.seed, variant)
         if arguments.shrink:
-            classes = variant.classes if variant else None
+            classes = classes_of(arguments.seed, variant)
             plan, _ = shrink(plan, lambda each: simulate(arguments.seed, each, classes))
             report = simulate(arguments.seed, plan, classes, tracing=True)
         else:

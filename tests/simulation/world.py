@@ -79,7 +79,7 @@ class Classes:
     recovery: type[Recovery] = Recovery
     saga: type[Saga] = Saga
     checks_name: bool = False
-    """Whether leaders check for a reused cluster name. The queries would change the runs of recorded seeds."""
+    """Whether leaders check for a reused cluster name. Off for recorded seeds, whose runs the queries would change."""
 
 
 @dataclass(kw_only=True)
@@ -583,8 +583,9 @@ def _ruled_by(saga: Saga) -> Iterator[None]:
         yield
 
 
-async def _unchecked(_self: NameCheck, _names: object) -> None:
-    """Accept every participant without a query."""
+async def _unchecked(_self: NameCheck, _participants: object) -> int:
+    """Accept every participant without a query, and report no epoch."""
+    return 0
 
 
 def simulate(seed: int, plan: Plan, classes: Classes | None = None, *, tracing: bool = False) -> Report:
@@ -592,9 +593,8 @@ def simulate(seed: int, plan: Plan, classes: Classes | None = None, *, tracing: 
     classes = classes or Classes()
     world = World(seed, plan, classes, tracing=tracing)
     loop = world.loop
-    name_check = patch.object(
-        NameCheck, "require_unused", NameCheck.require_unused if classes.checks_name else _unchecked
-    )
+    unchecked = patch.multiple(NameCheck, require_unused=_unchecked, highest_epoch=_unchecked)
+    name_check = contextlib.nullcontext() if classes.checks_name else unchecked
     with libraries_live_in(loop, seed), _ruled_by(classes.saga()), name_check, Log(world):
         try:
             loop.run_until_complete(world.run())
