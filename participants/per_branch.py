@@ -29,9 +29,10 @@ Each method may also be a plain function, which runs in a thread and may block. 
 its time limit, the other calls for its branch are retried until it has returned.
 
 An exception from `commit` or `abort` means that the outcome is unknown, and the call is retried. An exception from
-`prepare` is a no vote, and `abort` is called to clean up. Different branches run concurrently, but the calls for one
-branch never do. If `commit` or `abort` declares two more parameters, it also receives the payload and the result of
-`prepare`; each is None if unknown.
+`prepare` is a no vote, and `abort` is called to clean up. Until that has succeeded, the branch is listed as in doubt,
+and `prepare` is not called again. Different branches run concurrently, but the calls for one branch never do. If
+`commit` or `abort` declares two more parameters, it also receives the payload and the result of `prepare`; each is None
+if unknown. If those parameters have defaults, name them `payload` and `done`.
 
 For saga steps, write `do` and `undo`, instead of those three methods or in addition. Steps suit services without
 transactions, because the work takes effect immediately. One record is written before `do` is called, to say that the
@@ -42,17 +43,19 @@ step may be done, and another one afterwards with its result:
   example after a day, so write `find_done` too. Some services replay an error for as long as they retain the key. Until
   then a `retry` step waits, and a `step` may be compensated at its deadline.
 - `do` raises `Refuse` only if it has done nothing. After a retryable refusal `do` is called again, and the possible
-  effects of an earlier call stay on record.
+  effects of an earlier call stay on record. A final refusal does not rule out those effects either: it takes effect
+  only when `find_done` has ruled them out or, without `find_done`, after `undo`. A pivot without `find_done` has
+  neither safeguard, so its `do` must refuse only if no earlier call has done the work.
 - `undo` must be idempotent. It receives None as `done` if it is unknown whether `do` had any effect. It is never called
   for a step whose `do` was not called. If it raises any exception, it is retried later.
 - Without `undo`, the participant can only run pivots and retry steps.
 
 `find_done` looks up the work by a reference that was stored with it. It is called when it is unknown whether `do` or
 `prepare` has done its work: before `do` is retried, and before `undo` or `abort`. Those two receive the value that it
-found, and are skipped if it returns None.
+found, and are skipped if it returns None. False and an empty list count as None.
 
 `find_done` can return None too early, while the external service is still working on an interrupted call. Before `undo`
-or `abort` is skipped, or a halted step is reported as not done, `find_done` must therefore still return None
+or `abort` is skipped, or a halted or refused step is reported as not done, `find_done` must therefore still return None
 `settled_after_s` seconds after the interruption. There is no such wait before `do` is retried: the retry has the same
 idempotency key, which must keep the service from doing the work twice.
 """
@@ -275,20 +278,27 @@ class PerBranchManager:
             match step.work:
                 case Work.RUN:
                     assert isinstance(message, Prepare)
-                    step = finish(step.branch, await self.__vote(message, stamp.deadline_ms))
+                    vote, cut_short = await self.__vote(message, stamp.deadline_ms)
+                    if isinstance(vote, Refused):
+                        # Stored before the cleanup, so that a retry cannot run `prepare` again: a service would replay
+                        # its success for work that `abort` has reversed. See `FAILED` in `rules.branch`.
+                        failed = BranchRecord(state=State.PREPARED, reason=vote.reason, retryable=vote.retryable)
+                        record = await self.__file.transact(partial(self.__store_failed, gid, message, failed, horizon))
+                        await self.__clean_up(key, message, cut_short)
+                    step = finish(step.branch, vote)
                 case Work.APPLY:
                     await self.__end("commit", key, payload, _value(before.result))
+                case Work.UNDO if before.reason is not None:  # the cleanup of a failed prepare is not finished
+                    await self.__clean_up(key, message)
                 case Work.UNDO:
                     await self.__end("abort", key, payload, _value(before.result))
                 case _ if isinstance(message, Abort) and step.branch != before:
                     # No record, but a crash may have come between the work and its record.
-                    await self.__tidy(partial(self.__end, "abort"), key, None)
+                    await self.__clean_up(key, message)
         except Refuse as refuse:
             return Pending(gid=key.gid, branch=key.branch, reason=refuse.reason)
         if step.branch != before or self.__saved.get(gid.cluster) != horizon:
-            await self.__file.transact(
-                lambda records: self.__store(records, gid, message, record, step.branch, horizon)
-            )
+            await self.__record(key, lambda records: self.__store(records, gid, message, record, step.branch, horizon))
             self.__saved[gid.cluster] = horizon
         if step.answer is None:
             raise Unavailable(
@@ -299,13 +309,14 @@ class PerBranchManager:
             return Prepared(gid=key.gid, branch=key.branch, result=step.answer.result, reserved=True)
         return step.answer
 
-    async def __vote(self, message: Prepare, deadline_ms: int | None) -> Vote:
+    async def __vote(self, message: Prepare, deadline_ms: int | None) -> tuple[Vote, bool]:
+        """Runs `prepare`. Returns the vote, and whether the work of a refused branch may still appear."""
         key = BranchId(message.gid, message.branch)
         within_s = self.__work_within_s if deadline_ms is None else min(self.__work_within_s, deadline_ms / 1000)
         done = None
         try:
             async with asyncio.timeout(within_s):
-                done = await self.__noted(key, self.__call("prepare", key, json_value(message.payload)))
+                done = await self.__noted(key, self.__prepare(key, json_value(message.payload)))
             result = result_of(done.result)
         except Exception as error:  # noqa: BLE001  # whatever the work raises, it only loses its vote
             if isinstance(error, TimeoutError):
@@ -315,10 +326,27 @@ class PerBranchManager:
             if done is not None:  # the work succeeded, but its result cannot be sent
                 self.__cut_short.note(key)
             nothing_left = done is None and isinstance(error, Refuse)
-            await self.__tidy(partial(self.__end, "abort"), key, _value(message.payload), cut_short=not nothing_left)
-            return refused(key, refuse)
+            return refused(key, refuse), not nothing_left
         vote = Prepared if isinstance(done, Held) else ReadOnly
-        return vote(gid=key.gid, branch=key.branch, result=result)
+        return vote(gid=key.gid, branch=key.branch, result=result), False
+
+    async def __prepare(self, key: BranchId, payload: Any) -> Held | Unchanged:
+        """Calls `prepare`, and checks its return value: another object with a `result` would pass as read-only."""
+        done = await self.__call("prepare", key, payload)
+        if not isinstance(done, Held | Unchanged):
+            raise TypeError(
+                f"{type(self).__name__}.prepare must return Held() or Unchanged(), not {type(done).__name__}"
+            )
+        return done
+
+    async def __clean_up(self, key: BranchId, message: Request, cut_short: bool = True) -> None:
+        """Aborts the possible effects of a `prepare` that has not voted yes."""
+        payload = _value(message.payload) if isinstance(message, Prepare) else None
+        await self.__tidy(partial(self.__end, "abort"), key, payload, cut_short)
+
+    async def __record(self, key: BranchId, store: Callable[[Records], None]) -> None:
+        """Stores the outcome of a call. If that fails, its result is lost, as if the call had been interrupted."""
+        await self.__noted(key, self.__file.transact(store))
 
     async def __end(self, name: str, key: BranchId, payload: Any, done: Any) -> None:
         """Calls `commit` or `abort` with the arguments that the subclass declares."""
@@ -333,15 +361,17 @@ class PerBranchManager:
                 self.__cut_short.note(key)
             raise
 
+    async def __find(self, key: BranchId, payload: Any) -> Any:
+        """Calls `find_done`. A search that returns False or an empty list has found nothing."""
+        done = await self.__call("find_done", key, payload)
+        return None if done is False or (isinstance(done, list | tuple) and not done) else done
+
     async def __found(self, key: BranchId, payload: Any) -> Any:
         """Looks up the work of an interrupted call. Raises `Refuse` if there is none yet, but it may still appear."""
-        done = await self.__call("find_done", key, payload)
-        if done is None and (left_s := self.__cut_short.left_s(key)) > 0:
-            raise Refuse(
-                "unsettled: find_done found nothing, but the interrupted call may still take effect for "
-                f"{left_s:.0f} s",
-                retryable=True,
-            )
+        left_s = self.__cut_short.left_s(key)  # first, because a slow search reports an earlier state
+        done = await self.__find(key, payload)
+        if done is None and left_s > 0:
+            raise _unsettled(left_s)
         return done
 
     async def __tidy(
@@ -349,7 +379,7 @@ class PerBranchManager:
     ) -> None:
         """Compensates or aborts the possible effects of a call that did not return a result."""
         looks = self.__has("find_done")
-        done = await (self.__found if cut_short else partial(self.__call, "find_done"))(key, payload) if looks else None
+        done = await (self.__found if cut_short else self.__find)(key, payload) if looks else None
         if done is not None or not looks:
             await end(key, payload, done)
 
@@ -374,6 +404,13 @@ class PerBranchManager:
             records.insert(gid, message.branch, after, epoch=horizon.epoch, at=at, redo=redo)
         records.save_horizon(gid.cluster, horizon)
         records.prune(gid.cluster, horizon.floor, _PRUNED_PER_MESSAGE)
+
+    def __store_failed(
+        self, gid: Gid, message: Prepare, failed: BranchRecord, horizon: Horizon, records: Records
+    ) -> StoredBranch:
+        """Stores the record of a failed prepare that awaits its cleanup. Runs in the record file's thread."""
+        row_id = records.insert(gid, message.branch, failed, epoch=horizon.epoch, at=self.__now())
+        return StoredBranch(id=row_id, branch=failed)
 
     # --------------------------------------------------------------------------------------------- steps of sagas
 
@@ -403,7 +440,7 @@ class PerBranchManager:
             elif reaction.work is StepWork.UNDO and (why := await self.__undone(key, stored, message)):
                 return Pending(gid=key.gid, branch=key.branch, reason=why)
             if reaction.record != stored or self.__saved.get(gid.cluster) != horizon:
-                await self.__file.transact(partial(self.__keep, gid, key, stored, reaction.record, horizon))
+                await self.__record(key, partial(self.__keep, gid, key, stored, reaction.record, horizon))
                 self.__saved[gid.cluster] = horizon
             if reaction.answer is not None:
                 return reaction.answer
@@ -435,18 +472,23 @@ class PerBranchManager:
     ) -> tuple[Done | Started | Refused | Pending, bool]:
         """Runs `do`. Returns its outcome, and whether a refused step needs compensation."""
         gid, branch = key
+        looks, left_s = self.__has("find_done"), self.__cut_short.left_s(key)
         try:
             async with asyncio.timeout(self.__work_within_s):
                 payload, value = _value(record.payload), None
-                if again and self.__has("find_done"):
+                if again and looks:
                     halt = isinstance(message, Halt)
-                    value = await (self.__found if halt else partial(self.__call, "find_done"))(key, payload)
+                    value = await (self.__found if halt else self.__find)(key, payload)
                     if value is None and halt:
                         raise Refuse(HALTED_REASON)
                 if value is None:
                     value = await self.__noted(key, self.__call("do", key, payload))
         except Refuse as refuse:
-            return refused(key, refuse), False
+            # A service may reject a retry, for example while it is still working on the call that was interrupted.
+            may_be_done = again and not refuse.retryable and record.kind != "retry"
+            if may_be_done and looks and left_s > 0:
+                return refused(key, _unsettled(left_s)), False
+            return refused(key, refuse), may_be_done and not looks and record.kind == "step"
         except Exception as error:  # noqa: BLE001  # whatever it raises, the step may be done
             return Pending(gid=gid, branch=branch, reason=_why(error, key, "saga step")), False
         try:
@@ -475,7 +517,17 @@ class PerBranchManager:
 def _takes_all(method: Callable[..., Any]) -> bool:
     """Whether a `commit` or `abort` method takes `branch, payload, done` rather than only `branch`."""
     given = inspect.signature(method).parameters.values()
-    return sum(each.default is each.empty and each.kind is each.POSITIONAL_OR_KEYWORD for each in given) == 3
+    positional = [each for each in given if each.kind is each.POSITIONAL_OR_KEYWORD]
+    # Parameters with defaults may have another purpose, so their names decide.
+    named = len(positional) >= 3 and (positional[1].name == "payload" or positional[2].name == "done")
+    return named or sum(each.default is each.empty for each in positional) == 3
+
+
+def _unsettled(left_s: float) -> Refuse:
+    return Refuse(
+        f"unsettled: find_done found nothing, but the interrupted call may still take effect for {left_s:.0f} s",
+        retryable=True,
+    )
 
 
 def _value(text: bytes | None) -> Any:

@@ -244,3 +244,9 @@ async def test_an_amount_is_authorized_and_captured_or_voided(strict):
     assert [state for _, _, state in strict.service.shown()] == ["voided", "captured", "voided"]
     refused = await strict.ask(Prepare, 4, payload=b'{"account":"ann","cents":10001}')
     assert refused == Refused(gid="shop-1-4", branch="money", reason="declined")
+    # A conflict proves a capture only if the service shows the charge as captured.
+    assert isinstance(await strict.ask(Prepare, 5), Prepared)
+    strict.service.charges[-1]["state"] = "expired"
+    assert (await strict.ask(Commit, 5)).reason == "not_captured: ch4 is expired"
+    strict.service.charges[-1]["state"] = "captured"
+    assert isinstance(await strict.ask(Commit, 5), Acked)

@@ -11,14 +11,24 @@ async def charge(request: web.Request) -> web.Response:
     order, key = await request.json(), request.headers["Idempotency-Key"]
     if order["cents"] > 10_000:
         return web.json_response({"error": "declined"}, status=402)
-    return web.json_response(charges.setdefault(key, {"id": f"ch{len(charges) + 1}", **order}))
+    state = "captured" if order.get("capture", True) else "authorized"
+    return web.json_response(charges.setdefault(key, {**order, "id": f"ch{len(charges) + 1}", "state": state}))
 
 
 async def change(request: web.Request) -> web.Response:
-    for each in charges.values():
-        if each["id"] == request.match_info["id"]:
-            each.update({"cents": 0} if request.method == "DELETE" else {"capture": True})
-    return web.json_response({})
+    found = next((each for each in charges.values() if each["id"] == request.match_info["id"]), None)
+    if found is None:
+        return web.json_response({"error": "no such charge"}, status=404)
+    match request.method, found["state"]:
+        case "POST", "authorized":
+            found.update(state="captured", capture=True)
+        case "DELETE", "authorized":
+            found.update(state="voided", cents=0)
+        case "DELETE", "captured":
+            found.update(state="refunded", cents=0)
+        case _, state:
+            return web.json_response({"error": f"the charge is {state}"}, status=409)
+    return web.json_response(found)
 
 
 async def shown(request: web.Request) -> web.Response:

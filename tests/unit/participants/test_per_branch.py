@@ -1,0 +1,203 @@
+"""An adapter for a payment service: after any failure, what it reports agrees with the charges at the service."""
+
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from outlast import Refuse
+from outlast.coordinator.protocol.messages import (
+    Abort,
+    Acked,
+    Commit,
+    Do,
+    Done,
+    Halt,
+    Pending,
+    Prepare,
+    Prepared,
+    Refused,
+    Stamp,
+    Undo,
+)
+from outlast.participants import per_branch
+from outlast.participants.manager import Envelope, Unavailable
+from outlast.participants.per_branch import Held, PerBranchManager
+from outlast.participants.records.branch_tables import Records
+
+SETTLED_S = 61
+
+
+class Blind(PerBranchManager):
+    """An adapter without `find_done`, and its service, which replays the response for a key that it knows.
+
+    charge: the state of the only charge. faults: the exceptions that the next calls raise.
+    """
+
+    def __init__(self, records):
+        super().__init__(records)
+        self.charge, self.faults = None, []
+
+    async def do(self, branch, payload):
+        if not (self.faults and isinstance(self.faults[0], Refuse)):
+            self.charge = self.charge or "open"
+        self.respond()
+        return "ch1"
+
+    async def undo(self, branch, payload, done):
+        self.charge = self.charge and "reversed"
+        self.respond()
+
+    async def prepare(self, branch, payload):
+        return Held(result=await self.do(branch, payload))
+
+    async def commit(self, branch): ...
+
+    async def abort(self, branch):
+        await self.undo(branch, None, None)
+
+    def respond(self):
+        if self.faults:
+            raise self.faults.pop(0)
+
+    async def send(self, message, **fields):
+        if message in (Do, Prepare):
+            fields["payload"] = b'{"cents":450}'
+        (answer,) = await self.handle([Envelope(message(gid="shop-1-1", branch="b", **fields), Stamp(epoch=1))])
+        return answer
+
+
+class Searching(Blind):
+    """Its search finds a charge only once that is `indexed`."""
+
+    indexed, nothing = False, None
+
+    async def find_done(self, branch, payload):
+        return "ch1" if self.charge and self.indexed else self.nothing
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now_s=0.0)
+    monkeypatch.setattr(per_branch, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    return clock
+
+
+@pytest.fixture
+def opened(tmp_path, clock):
+    """Opens an adapter, and lets the time pass in which a previous process's calls may still take effect."""
+
+    @asynccontextmanager
+    async def opened(kind):
+        adapter = kind(tmp_path / "records.db")
+        try:
+            await adapter.open()
+            clock.now_s += SETTLED_S
+            yield adapter
+        finally:
+            await adapter.close()
+
+    return opened
+
+
+async def test_a_voided_authorization_is_not_prepared_again(opened):
+    async with opened(Blind) as adapter:
+        adapter.faults = [OSError("the authorization's response is lost"), OSError("so is the void's")]
+        with pytest.raises(OSError, match="the void's"):
+            await adapter.send(Prepare)
+        assert adapter.charge == "reversed"
+    async with opened(Blind) as adapter:
+        assert await adapter.send(Prepare) == Refused(gid="shop-1-1", branch="b", reason="operation_failed")
+        assert await adapter.in_doubt() == []
+
+
+@pytest.mark.parametrize(("message", "answer"), [(Prepare, Refused), (Abort, Acked)])
+async def test_a_failed_prepare_stays_in_doubt_until_its_authorization_is_voided(opened, message, answer):
+    async with opened(Searching) as adapter:
+        adapter.faults = [OSError("no response"), Refuse("key_in_use")]
+        assert isinstance(await adapter.send(Prepare), Pending)
+        assert isinstance(await adapter.send(message), Pending)
+        assert [each.gid for each in await adapter.in_doubt()] == ["shop-1-1"]
+        adapter.indexed, adapter.faults = True, []
+        assert isinstance(await adapter.send(message), answer)
+        assert (adapter.charge, await adapter.in_doubt()) == ("reversed", [])
+
+
+@pytest.mark.parametrize("kind", ["step", "pivot"])
+async def test_a_refused_retry_does_not_hide_the_first_calls_charge(opened, kind):
+    async with opened(Searching) as adapter:
+        adapter.faults = [OSError("no response"), Refuse("key_in_use")]
+        assert isinstance(await adapter.send(Do, kind=kind), Pending)
+        assert (await adapter.send(Do, kind=kind)).reason.startswith("unsettled: ")
+        adapter.indexed = True
+        assert isinstance(await adapter.send(Do, kind=kind), Done)
+
+
+async def test_a_refused_retry_is_final_once_the_first_call_has_settled(opened, clock):
+    async with opened(Searching) as adapter:
+        adapter.faults = [OSError("no response"), Refuse("declined")]
+        assert isinstance(await adapter.send(Do), Pending)
+        clock.now_s += SETTLED_S
+        assert await adapter.send(Do) == Refused(gid="shop-1-1", branch="b", reason="declined")
+
+
+async def test_a_refused_retry_is_compensated_if_there_is_no_search(opened):
+    async with opened(Blind) as adapter:
+        adapter.faults = [OSError("no response"), Refuse("key_in_use")]
+        assert isinstance(await adapter.send(Do), Pending)
+        assert await adapter.send(Do) == Refused(gid="shop-1-1", branch="b", reason="key_in_use")
+        assert adapter.charge == "reversed"
+
+
+@pytest.mark.parametrize("nothing", [False, []])
+async def test_an_empty_search_result_is_not_a_charge(opened, clock, nothing):
+    async with opened(Searching) as adapter:
+        adapter.nothing, adapter.faults = nothing, [OSError("no response")]
+        assert isinstance(await adapter.send(Do, kind="pivot"), Pending)
+        adapter.charge = None  # the request never arrived
+        clock.now_s += SETTLED_S
+        assert await adapter.send(Halt) == Refused(gid="shop-1-1", branch="b", reason="halted")
+
+
+@pytest.mark.parametrize(("work", "revert"), [(Do, Undo), (Prepare, Abort)])
+async def test_work_whose_record_cannot_be_stored_counts_as_interrupted(opened, monkeypatch, work, revert):
+    def full(*_):
+        raise OSError("the disk is full")
+
+    async with opened(Searching) as adapter:
+        with monkeypatch.context() as patch:
+            patch.setattr(Records, "save_horizon", full)
+            with pytest.raises(Unavailable):
+                await adapter.send(work)
+        assert isinstance(await adapter.send(revert), Pending)
+        adapter.indexed = True
+        assert isinstance(await adapter.send(revert), Acked)
+        assert adapter.charge == "reversed"
+
+
+async def test_optional_parameters_receive_the_payload_and_the_result(opened):
+    class Defaults(Blind):
+        async def commit(self, branch, retries=3, pause_s=1):
+            self.charge = retries, pause_s
+
+        async def abort(self, branch, payload=None, done=None):
+            self.charge = payload, done
+
+    async with opened(Defaults) as adapter:
+        assert isinstance(await adapter.send(Prepare), Prepared)
+        assert isinstance(await adapter.send(Abort), Acked)
+        assert adapter.charge == ({"cents": 450}, "ch1")
+        for kind, fields in ((Prepare, {"payload": b"1"}), (Commit, {})):
+            await adapter.handle([Envelope(kind(gid="shop-1-2", branch="b", **fields), Stamp(epoch=1))])
+        assert adapter.charge == (3, 1)
+
+
+async def test_a_prepare_that_returns_the_services_response_is_not_read_only(opened, caplog):
+    class Forgetful(Blind):
+        async def prepare(self, branch, payload):
+            return SimpleNamespace(status=201, result=await self.do(branch, payload))
+
+    async with opened(Forgetful) as adapter:
+        assert await adapter.send(Prepare) == Refused(gid="shop-1-1", branch="b", reason="operation_failed")
+        assert adapter.charge == "reversed"
+    assert "Forgetful.prepare must return Held() or Unchanged(), not SimpleNamespace" in caplog.text
