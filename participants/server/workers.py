@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final
+from urllib.parse import quote, unquote
 
 import aiohttp
 from aiohttp import web
@@ -40,6 +41,9 @@ _OPEN_AGAIN_S: Final = 2.0
 
 _KNOWN: Final = "Outlast-Known"
 """The header on the socket that says whether the forwarding worker has authenticated the caller."""
+
+_PARTICIPANT: Final = "Outlast-Participant"
+"""The header on the socket that names the participant of the forwarding worker. It is empty if that has no name."""
 
 _LONGEST_NAME: Final = 64
 """The address of a Unix socket is limited to about a hundred bytes."""
@@ -126,8 +130,9 @@ class Workers:
     @asynccontextmanager
     async def _listening(self, own: RequestHandler, where: str) -> AsyncIterator[None]:
         """Serves the requests that the other workers forward."""
+        checked = _SameParticipant(own, self._settings.name, self._path)
         app = web.Application(client_max_size=self._settings.body_limit_bytes)
-        app.add_routes(routes(lambda: own, self._settings, known_by=_KNOWN))
+        app.add_routes(routes(lambda: checked, self._settings, known_by=_KNOWN))
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=self._settings.stop_within_s / 2)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(where)  # left by a worker that was killed
@@ -145,6 +150,25 @@ class Workers:
                 await runner.cleanup()
 
 
+class _SameParticipant:
+    """Rejects the requests of another participant with the same socket, whose work would go to the wrong database."""
+
+    def __init__(self, handler: RequestHandler, name: str | None, path: Path) -> None:
+        self._handler, self._name, self._path = handler, name, path
+        self._logged: set[str] = set()
+
+    async def answer(self, request: HttpRequest) -> HttpResponse:
+        """Returns the handler's response, unless the request was meant for a participant of another name."""
+        other = unquote(request.headers.get(_PARTICIPANT, ""))
+        if not other or self._name in (None, other):
+            return await self._handler.answer(request)
+        detail = f"{self._name} and {other} use the same socket: give each participant its own socket"
+        if other not in self._logged:
+            self._logged.add(other)
+            _log.error("%s instead of %s", detail, self._path)
+        return Problem(503, "unavailable", detail).reply()
+
+
 class _Forwarder:
     """Authenticates requests, and forwards them to the worker that has the manager."""
 
@@ -159,6 +183,7 @@ class _Forwarder:
         async with aiohttp.ClientSession(
             connector=aiohttp.UnixConnector(path=where, limit=0),
             timeout=aiohttp.ClientTimeout(total=longest_s),
+            headers={_PARTICIPANT: quote(self._settings.name or "")},
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
         ) as self._session:

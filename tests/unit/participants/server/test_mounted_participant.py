@@ -183,6 +183,25 @@ async def answers_again(url):
     return await status_of(f"{url}/branches", token=TOKEN) == 200
 
 
+async def test_a_participant_does_not_serve_another_one_that_has_the_same_socket(tmp_path, caplog):
+    north, also_north, south = (
+        MountedParticipant(NullManager, settings=ServerSettings(name=name), socket=tmp_path / "bank.sock")
+        for name in ("north", "north", "south")
+    )
+    async with (
+        north.lifespan(),
+        of_aiohttp(also_north) as north_url,
+        of_aiohttp(south) as south_url,
+        aiohttp.ClientSession() as session,
+    ):
+        async with session.post(f"{south_url}/outlast/prepare", json=PREPARE) as response:
+            assert response.status == 503
+            assert "give each participant its own socket" in (await response.json())["detail"]
+        async with session.post(f"{north_url}/outlast/prepare", json=PREPARE) as response:
+            assert response.status == 200
+    assert "give each participant its own socket" in caplog.text
+
+
 async def test_a_worker_stops_cleanly_when_its_socket_was_removed(tmp_path):
     manager = Noted()
     async with MountedParticipant(lambda: manager, socket=tmp_path / "shop.sock").lifespan():
