@@ -23,6 +23,7 @@ from outlast.coordinator.client import TypedBranch
 from outlast.coordinator.client.sync_transaction import Wait
 from outlast.coordinator.reading.files import dsn_in
 from outlast.coordinator.reading.json_text import json_of, json_value
+from outlast.participants.calls.running import recorded_alarms
 from outlast.participants.manager import BranchId
 from outlast.participants.operations import After, Operations, Refuse
 from outlast.participants.sandbox import Changes, Row, Sandbox
@@ -172,15 +173,23 @@ async def rehearse_in(
     name = f"the {undo.value} of {operation}"
     sandbox.noting = True
 
+    async def run(key: BranchId, text: bytes, then: After | None = None, result: bytes | None = None) -> bytes | None:
+        with recorded_alarms() as alarms:
+            returned = await sandbox.run(key, text, then, result)
+        if alarms:
+            why = f"{name} cannot be checked, because work has bypassed the branch, and may have changed real data:"
+            raise WrongUndo("\n  ".join([why, *alarms]))
+        return returned
+
     async def after(other: bytes | None, *, then: After | None = undo) -> Changes:
         """The changes from the operation, `other`, and the follow-up `then`. If `then` is None, only `other` runs."""
         await sandbox.begin()
-        result = await sandbox.run(_OWN, payload) if then else None
+        result = await run(_OWN, payload) if then else None
         if other is not None:
-            await sandbox.run(_OTHERS, other)
+            await run(_OTHERS, other)
         if then:
             try:
-                await sandbox.run(_OWN, payload, then, result)
+                await run(_OWN, payload, then, result)
             except Refuse as refusal:
                 why = f"the {then.value} of {operation} would be retried forever, because it refuses: {refusal}"
                 raise WrongUndo(why) from refusal

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import apsw
 import asyncpg
 import pytest
+import sqlalchemy
 
 from outlast import Operations, Refuse
 from outlast.cluster.lab.servers.mariadb import MariaDbServer
@@ -444,3 +445,24 @@ def test_a_reservation_is_rehearsed_with_its_cancel_and_its_confirm(kind: Kind) 
         rehearse(kind.source, operations, PAY | {"op": "hold"})
     take = kind.runs("UPDATE tally SET charges = 7 WHERE account = :name")
     rehearse(kind.source, operations, PAY | {"op": "hold"})
+
+
+@pytest.mark.parametrize("kind", ["sqlite"], indirect=True)
+def test_a_rehearsal_fails_if_a_function_writes_through_a_separate_engine(kind: Kind) -> None:
+    """The sandbox sees none of these writes, so any compensation would pass."""
+    operations, engine = (
+        Operations(),
+        sqlalchemy.create_engine(f"sqlite:///{kind.source}", poolclass=sqlalchemy.NullPool),
+    )
+
+    @operations.operation
+    def pay(branch: Any, name: str, cents: int) -> None:
+        with engine.begin() as connection:
+            connection.exec_driver_sql("UPDATE account SET cents = cents - ? WHERE name = ?", (cents, name))
+
+    @pay.undo
+    def refund_nothing(branch: Any, done: None) -> None:
+        pass
+
+    with pytest.raises(AssertionError, match=r"(?s)may have changed real data.*pay wrote through a separate SQLAlch"):
+        rehearse(kind.source, operations, PAY)
