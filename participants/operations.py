@@ -62,7 +62,7 @@ from outlast.coordinator.client.interface import Declaration
 from outlast.coordinator.protocol.causes import OPERATION_FAILED
 from outlast.coordinator.protocol.messages import Done, Refused
 from outlast.coordinator.protocol.messages import Started as HasStarted
-from outlast.coordinator.reading.annotations import bare_types, class_of
+from outlast.coordinator.reading.annotations import bare_types, class_of, with_constraints_of
 from outlast.coordinator.reading.conversion import Converter, Mismatch, describe
 from outlast.coordinator.reading.json_text import (
     MAX_NESTING,
@@ -539,7 +539,7 @@ class _Operation:
             if parameter.name not in hints:
                 raise TypeError(f"{what}: parameter {parameter.name!r} needs an annotation, such as int")
             try:
-                self.kinds[parameter.name] = Converter(hints[parameter.name])
+                self.kinds[parameter.name] = Converter(with_constraints_of(parameter.default, hints[parameter.name]))
             except TypeError as error:
                 raise TypeError(
                     f"{what}: a payload cannot be checked against the annotation {parameter.name}: "
@@ -605,6 +605,7 @@ class _Operation:
         if names[1:2] != ["done"]:
             raise TypeError(f"{what}: its second parameter must be 'done', which receives the operation's result")
         found = _Operation(what, f"the {after.value} of {self.name}", function, threads, given=2)
+        bare_hints = typing.get_type_hints(self.function)  # without constraints and validators
         for name, converter in found.kinds.items():
             if name not in self.kinds:
                 raise TypeError(f"{what}: the operation has no parameter {name!r}")
@@ -614,8 +615,9 @@ class _Operation:
                 raise TypeError(
                     f"{what}: {name!r} may be {told} in the operation, so its annotation here must allow that"
                 )
-            if converter.is_plain and self.kinds[name].is_plain:
-                found.kinds[name] = self.kinds[name]  # so that this function receives the same values
+            bare = Converter(bare_hints[name], lenient=True)
+            if converter.hint == bare.hint or (converter.is_plain and bare.is_plain):
+                found.kinds[name] = self.kinds[name]  # the same values, also if a validator has rounded them
         found.required = self.required & found.kinds.keys()
         return found
 

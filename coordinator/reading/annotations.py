@@ -1,6 +1,7 @@
 """Inspects type annotations: the members of a union, and the fields of a class as they appear in JSON."""
 
 import dataclasses
+import sys
 import types
 import typing
 from collections.abc import Mapping
@@ -57,6 +58,14 @@ def is_pydantic(hint: Any) -> bool:
     return hasattr(hint, "__get_pydantic_core_schema__") or hasattr(hint, "__pydantic_validator__")
 
 
+def with_constraints_of(default: Any, hint: Any) -> Any:
+    """`hint` with the constraints of a default such as `cents: int = Field(gt=0)`, which only a model would apply."""
+    fields = sys.modules.get("pydantic.fields")
+    if fields is not None and isinstance(default, fields.FieldInfo) and default.metadata:
+        return Annotated[hint, *default.metadata]
+    return hint
+
+
 @cache
 def fields_of(kind: type) -> Mapping[str, Field] | None:
     """The fields of a dataclass, Pydantic model, struct, TypedDict or named tuple by name. None for other classes."""
@@ -74,7 +83,10 @@ def fields_of(kind: type) -> Mapping[str, Field] | None:
         }
     if dataclasses.is_dataclass(kind):
         hints = _hints(kind)
-        return {field.name: Field(field.name, hints.get(field.name, Any)) for field in dataclasses.fields(kind)}
+        return {
+            field.name: Field(field.name, with_constraints_of(field.default, hints.get(field.name, Any)))
+            for field in dataclasses.fields(kind)
+        }
     if issubclass(kind, dict) and hasattr(kind, "__required_keys__"):
         return {name: Field(name, hint) for name, hint in _hints(kind).items()}
     if issubclass(kind, tuple) and (names := getattr(kind, "_fields", None)) is not None:

@@ -23,7 +23,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from .annotations import alternatives, bare_types, class_of, fields_in, is_pydantic
-from .json_text import ADDRESS_TYPES, ExactFloat, json_of, json_plain, whole
+from .json_text import ADDRESS_TYPES, ExactFloat, json_of, json_plain, json_value, whole
 
 _log = logging.getLogger(__name__)
 
@@ -42,6 +42,9 @@ _PLAIN: Final[Mapping[Any, tuple[str, tuple[type, ...]]]] = {
 
 _DECIMAL: Final = re.compile(r"-?[0-9]{1,1000}(\.[0-9]{1,1000})?([eE][+-]?[0-9]{1,3})?")
 """The digits and the exponent are bounded, so that the number can be written out in full."""
+
+_WRITTEN_DECIMAL: Final = re.compile(r"-?(0|[1-9][0-9]{0,99})(\.[0-9]{1,100})?")
+"""How `json_of` writes a Decimal. A code such as "007" is not one."""
 
 _DURATION: Final = re.compile(r"(-?)([0-9]{2,11}):([0-5][0-9]):([0-5][0-9])(?:\.([0-9]{1,6}))?")
 _PLACE: Final = re.compile(r"(.*) - at `\$(.*)`", re.DOTALL)
@@ -228,6 +231,8 @@ def _by_msgspec(hint: Any, value: Any) -> Any:
     except msgspec.ValidationError as error:
         problem, path = found.groups() if (found := _PLACE.fullmatch(str(error))) else (str(error), "")
         raise Mismatch(f"is invalid: {problem}", path) from error
+    except Mismatch:
+        raise
     except Exception as error:  # raised by `__post_init__`
         raise Mismatch(f"is invalid: {type(error).__name__}: {error}") from error
     # A TypedDict is a dict, so it can keep the fields that it does not declare.
@@ -238,7 +243,7 @@ def _other_class(kind: Any, value: Any) -> Any:
     """Builds a field whose class msgspec does not know. msgspec rejects a value that is left as another class."""
     if kind in ADDRESS_TYPES and isinstance(value, str):
         return kind(value)
-    if not is_pydantic(kind):
+    if not is_pydantic(kind) or isinstance(value, class_of(kind)):  # `_translated` has built it
         return value
     try:
         return _with_pydantic(kind)(value)
@@ -281,7 +286,12 @@ class _NotADecimal:
 
 
 def _translated(hint: Any, value: Any, for_pydantic: bool) -> Any:
-    """Replaces the parts of `value` that the library would reject or misread. Validation is left to the library."""
+    """Replaces the parts of `value` that the library would reject or misread. Validation is left to the library.
+
+    msgspec would ignore Pydantic's constraints, so the parts that have some are converted here. Raises `Mismatch`.
+    """
+    if not for_pydantic and (constrained := _constrained_converter(hint)) is not None:
+        return constrained.convert(value)
     members = bare_types(hint)
     if type(value) in (list, dict):
         for member in members:
@@ -305,6 +315,27 @@ def _translated(hint: Any, value: Any, for_pydantic: bool) -> Any:
         if not for_pydantic and Decimal in members and not _DECIMAL.fullmatch(value):
             return _NotADecimal()
     return value
+
+
+_constrained_converters: Final[dict[int, tuple[Any, Converter]]] = {}
+"""By the identity of the annotation, which may not be hashable. Each entry keeps its annotation alive."""
+
+
+def _constrained_converter(hint: Any) -> Converter | None:
+    """The converter for an annotation such as `PositiveInt | None`, or None if it has no constraints of Pydantic."""
+    if type(hint) is type:
+        return None
+    if typing.get_origin(hint) in (typing.Required, typing.NotRequired):
+        return _constrained_converter(typing.get_args(hint)[0])
+    if isinstance(hint, typing.NewType):
+        return _constrained_converter(hint.__supertype__)
+    if type(hint).__name__ == "TypeAliasType":
+        return _constrained_converter(hint.__value__)
+    if id(hint) not in _constrained_converters:
+        if not any(typing.get_origin(each) is Annotated and is_pydantic(each) for each in alternatives(hint)):
+            return None
+        _constrained_converters[id(hint)] = hint, Converter(hint, lenient=True)
+    return _constrained_converters[id(hint)][1]
 
 
 def _without_computed_fields(members: tuple[Any, ...], value: dict[str, Any]) -> dict[str, Any]:
@@ -338,9 +369,16 @@ def _map_parts(hint: Any, value: Any, function: Callable[[Any, Any], Any]) -> An
         hints = dict.fromkeys(value, parts[-1])
     else:
         hints = dict.fromkeys(range(len(value)), parts[0])
+
+    def mapped(key: str | int, part: Any) -> Any:
+        try:
+            return function(hints[key], part) if key in hints else part
+        except Mismatch as mismatch:
+            raise Mismatch(mismatch.problem, path_step(key) + mismatch.path) from None
+
     if isinstance(value, dict):
-        return {key: function(hints[key], each) if key in hints else each for key, each in value.items()}
-    return [function(hints[index], each) if index in hints else each for index, each in enumerate(value)]
+        return {key: mapped(key, each) for key, each in value.items()}
+    return [mapped(index, each) for index, each in enumerate(value)]
 
 
 # ------------------------------------------------------------------------------------------------ restoring
@@ -358,6 +396,15 @@ def _unvalidated(hint: Any, value: Any) -> Any:
     members = bare_types(hint)
     if members != alternatives(hint):  # perhaps only a constraint is violated
         return _restored(typing.Union[members], value)  # noqa: UP007  # the members are not known statically
+    if type(value) is str and _WRITTEN_DECIMAL.fullmatch(value):
+        # The sender had a Decimal where it declared another number, as drivers return for the SUM of integers.
+        number = Decimal(value)
+        if int in members and number == int(number):
+            return int(number)
+        if float in members:
+            return json_value(value)
+        if int in members:
+            return number
     for member in members if type(value) in (list, dict) else ():
         kind, fields = class_of(member), fields_in(member)
         parts = _map_parts(member, value, _restored)

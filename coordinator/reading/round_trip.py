@@ -234,6 +234,8 @@ def _is_same(sent: Any, arrived: Any) -> bool:
     if all(type(each) in (int, Decimal) or isinstance(each, float) for each in (sent, arrived)):
         numbers = Decimal(str(sent)), Decimal(str(arrived))
         return numbers[0] == numbers[1] or all(number.is_nan() for number in numbers)
+    if type(sent) is str and isinstance(arrived, int | float) and type(arrived) is not bool:
+        return True  # a field that is annotated as a number held its digits, see `Converter.restore`
     if sent is not None and type(sent) in (*_JSON_SCALARS, list) and type(arrived) not in _JSON_SCALARS:
         return True  # dataclasses do not convert their fields, so a date from SQLite is still a string
     if (text := _text(sent)) is not None:

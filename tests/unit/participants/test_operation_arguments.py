@@ -287,3 +287,103 @@ def test_a_model_that_forbids_extra_fields_accepts_its_own_computed_fields():
     assert operations.run(None, json_of({"op": "book", "seats": seats, "more": [seats]})) == (seats, [seats])
     with pytest.raises(Refuse, match=r"seats\.cent of book is invalid"):
         operations.run(None, json_of({"op": "book", "seats": {"count": 2, "cent": 900}, "more": []}))
+
+
+@dataclass
+class Transfer:
+    cents: pydantic.PositiveInt
+    fee: Annotated[Decimal, pydantic.Field(ge=0)] | None = None
+
+
+@dataclass
+class Withdrawal:
+    cents: int = pydantic.Field(gt=0)
+
+
+class Deposit(TypedDict):
+    cents: NotRequired[pydantic.PositiveInt]
+
+
+def echo(hint: Any, *default: Any) -> Operations:
+    """An operation `echo` that returns its argument `value`."""
+
+    def function(branch: object, value: Any) -> Any:
+        return value
+
+    function.__annotations__["value"], function.__defaults__ = hint, default
+    operations = Operations()
+    operations.operation("echo")(function)
+    return operations
+
+
+@pytest.mark.parametrize(
+    ("declared", "valid", "invalid", "path"),
+    [
+        ([Transfer], Transfer(1, Decimal(LONG)), {"cents": -1}, ".cents"),
+        ([list[Transfer]], [Transfer(1)], [{"cents": 1, "fee": "-0.01"}], "[0].fee"),
+        ([Withdrawal], Withdrawal(1), {"cents": -1}, ".cents"),
+        ([Deposit], {"cents": 1}, {"cents": -1}, ".cents"),
+        ([tuple[pydantic.PositiveInt, ...]], (1, 2), [1, -1], "[1]"),
+        ([Mapping[str, pydantic.PositiveInt]], {"tea": 1}, {"tea": -1}, ".tea"),
+        ([int, pydantic.Field(gt=0)], 1, -1, ""),
+    ],
+)
+def test_pydantic_constraints_also_apply_outside_models(declared, valid, invalid, path):
+    operations = echo(*declared)
+    assert operations.run(None, json_of({"op": "echo", "value": valid})) == valid
+    with pytest.raises(Refuse) as refusal:
+        operations.run(None, json_of({"op": "echo", "value": invalid}))
+    assert refusal.value.reason.startswith(f"bad_arguments: value{path} of echo is invalid: Input should be greater")
+
+
+def test_a_compensation_receives_the_arguments_as_the_validators_of_its_operation_left_them():
+    operations = Operations()
+    lower = Annotated[str, pydantic.StringConstraints(to_lower=True)]
+    rounded = Annotated[Decimal, pydantic.AfterValidator(lambda amount: round(amount, 2))]
+
+    @operations.operation
+    def pay(branch: object, account: lower, amount: rounded, tags: list[lower]) -> Any:
+        return account, amount, tags
+
+    @pay.undo
+    def refund(branch: object, done: None, account: str, amount: Decimal, tags: list[str]) -> Any:
+        return account, amount, tags
+
+    payload = json_of({"op": "pay", "account": "Bob", "amount": "1.239", "tags": ["Gift"]})
+    assert operations.run(None, payload) == ("bob", Decimal("1.24"), ["gift"])
+    assert operations.run_after(After.UNDO, None, payload, None) == ("bob", Decimal("1.24"), ["gift"])
+
+
+@dataclass
+class Totals:
+    cents: int
+    rate: float
+
+
+@pytest.mark.parametrize(
+    ("hint", "returned", "received"),
+    [
+        (int, Decimal("100.00"), 100),
+        (int, Decimal("0.5"), Decimal("0.5")),
+        (int, "007", "007"),
+        (int | str, Decimal(100), "100"),
+        (dict[str, int], {"cents": Decimal(100)}, {"cents": 100}),
+        (Totals, Totals(Decimal(100), Decimal("1.5")), Totals(100, 1.5)),
+        (Totals, Totals("100", 1.5), Totals(100, 1.5)),
+    ],
+)
+def test_a_decimal_result_that_is_annotated_as_another_number_arrives_as_a_number(hint, returned, received):
+    """Database drivers return a Decimal for the SUM of integers."""
+    operations = Operations()
+
+    @operations.operation
+    def total(branch: object) -> Any:
+        return returned
+
+    @total.undo
+    def undo(branch: object, done: hint) -> Any:
+        return done
+
+    payload = json_of({"op": "total"})
+    result = result_of(operations.call(payload).run(object()))
+    assert repr(operations.run_after(After.UNDO, None, payload, result)) == repr(received)
