@@ -173,7 +173,8 @@ class Client:
                 "tries must be at least 1, and tries above 1 needs a decision: set wait to 'decided' or 'ended'"
             )
         may_be_repeated = key is not None
-        key, first = _first_try(_checked_key(key), tries)
+        given_key = _checked_key(key)
+        key, first = _first_try(given_key, tries)
         _checked_key(_key_of_try(key, tries))
         retry_errors = None
         if isinstance(branches, Saga):
@@ -191,7 +192,9 @@ class Client:
         until_s = begin_until_s + (_seconds(timeout_s or 0) if wait != "none" else 0.0)
         # A saga's timeout can be days, which is too long to wait before reporting that no node is reachable.
         post_until_s = begin_until_s if protocol == _SAGA else until_s
-        txn = await self._begin("/v1/transactions", request, _key_of_try(key, first), wait, until_s, post_until_s)
+        txn = await self._begin("/v1/transactions", request, given_key, wait, until_s, post_until_s)
+        if first > 1 and txn.aborted and txn.retryable and not await self._continues(key, given_key, post_until_s):
+            key, first = given_key, 1
         for made in range(first, tries):
             if not (txn.aborted and txn.retryable):
                 break
@@ -202,8 +205,8 @@ class Client:
                     later = await self._begin("/v1/transactions", request, again, wait, until_s, post_until_s)
                     if not (later.aborted and later.retryable):
                         self._calls.budget.give_back()
-            if later is None and may_be_repeated:
-                later = await self._earlier_calls_attempt(again, wait, until_s, post_until_s)
+            if later is None and may_be_repeated and (found := await self._attempt(again, again, post_until_s)):
+                later = replace(await self._follow(found, wait, until_s), key=again)
             if later is None:
                 txn = replace(txn, tries_left=tries - made)
                 break
@@ -485,26 +488,33 @@ class Client:
             until_s += (txn.expires_at - txn.started_at).total_seconds()  # the node chose the timeout
         return replace(await self._follow(txn, wait, until_s), key=key)
 
-    async def _earlier_calls_attempt(
-        self, key: str, wait: Wait, until_s: float, find_until_s: float
-    ) -> TransactionResult | None:
+    async def _continues(self, original: str, key: str, until_s: float) -> bool:
+        """Whether `key` belongs to the series of attempts that began with `original`, rather than to one of its own.
+
+        It has its own series if the caller chose a key that only looks derived, or if an older client has started one.
+        """
+        if await self._attempt(original, key, until_s) is None:
+            return False
+        return await self._attempt(_key_of_try(key, 2), key, until_s) is None
+
+    async def _attempt(self, key: str, resume_key: str, until_s: float) -> TransactionResult | None:
         """Find the attempt with this key, which an earlier call may have made and committed. Never starts it.
 
-        Raises `OutcomeUnknown` if no node can tell whether the attempt exists.
+        Raises `OutcomeUnknown`, with `resume_key` as its key, if no node can tell whether the attempt exists.
         """
         path = f"/v1/transactions?{urlencode({'key': key})}"
-        find_until_s = max(find_until_s, self._until(_LOOKUP_S))
+        until_s = max(until_s, self._until(_LOOKUP_S))
         try:
-            found, _ = await self._calls.call("GET", path, read_page, until_s=find_until_s, harmless=True)
+            found, _ = await self._calls.call("GET", path, read_page, until_s=until_s, harmless=True)
         except ClientError as error:
             raise OutcomeUnknown(
-                f"an attempt was aborted, but an earlier call with the same key may have made the next one, {key}, "
+                f"an attempt was aborted, but an earlier call with the same key may have made another, {key}, "
                 f"and the search for it failed: {error}",
                 code=error.code,
                 status=error.status,
-                key=key,
+                key=resume_key,
             ) from error
-        return replace(await self._follow(found[0], wait, until_s), key=key) if found else None
+        return found[0] if found else None
 
     async def _follow(self, txn: TransactionResult, wait: Wait, until_s: float) -> TransactionResult:
         """Poll `txn` until it reaches the state `wait` or time runs out."""
@@ -548,9 +558,10 @@ def _key_of_try(key: str, number: int) -> str:
 
 
 def _first_try(key: str, tries: int) -> tuple[str, int]:
-    """The original key and the attempt's number, if `key` is that of a later attempt, as `OutcomeUnknown.key` can be.
+    """The original key and the attempt's number, if `key` looks like that of a later attempt.
 
-    A call with such a key continues the original series. A series of its own could commit in addition to that one.
+    `OutcomeUnknown.key` can be such a key. A call with it must continue the original series, because a series of its
+    own could commit in addition to that one.
     """
     derived = re.fullmatch(r"(.+)/try-([1-9][0-9]*)", key)
     return (derived[1], int(derived[2])) if derived and 1 < int(derived[2]) <= tries else (key, 1)

@@ -109,7 +109,25 @@ async def test_the_key_of_an_unknown_attempt_continues_the_same_series(
     duplicate = await client.submit(ORDER, key="order", tries=5)
     assert (resumed.committed, resumed.gid) == (True, duplicate.gid)
     scripted.rule = LOCKED
+    await client.submit(ORDER, key="other")
     assert (await client.submit(ORDER, key="other/try-2", tries=3)).key == "other/try-3"
+
+
+async def test_a_key_that_only_looks_derived_has_its_own_attempts(
+    client: Client, scripted: ScriptedParticipant
+) -> None:
+    scripted.rule = on("prepare", each(LOCKED, honest))
+    txn = await client.submit(ORDER, key="job/try-2", tries=2)
+    assert (txn.committed, txn.key) == (True, "job/try-2/try-2")
+
+
+async def test_a_series_that_an_older_client_derived_from_a_later_attempt_is_found(
+    client: Client, scripted: ScriptedParticipant
+) -> None:
+    scripted.rule = on("prepare", each(LOCKED, LOCKED, honest, honest))
+    *_, committed = [await client.submit(ORDER, key=key) for key in ("order", "order/try-2", "order/try-2/try-2")]
+    again = await client.submit(ORDER, key="order/try-2", tries=5)
+    assert (again.committed, again.gid) == (True, committed.gid)
 
 
 async def test_a_call_from_another_event_loop_sends_nothing(client: Client) -> None:
