@@ -52,7 +52,8 @@ step may be done, and another one afterwards with its result:
 
 `find_done` looks up the work by a reference that was stored with it. It is called when it is unknown whether `do` or
 `prepare` has done its work: before `do` is retried, and before `undo` or `abort`. Those two receive the value that it
-found, and are skipped if it returns None. False and an empty list count as None.
+found, and are skipped if it returns None. False and an empty list can mean either "not found" or a result, so they are
+treated like None, except that `undo` and `abort` are not skipped.
 
 `find_done` can return None too early, while the external service is still working on an interrupted call. Before `undo`
 or `abort` is skipped, or a halted or refused step is reported as not done, `find_done` must therefore still return None
@@ -362,15 +363,13 @@ class PerBranchManager:
             raise
 
     async def __find(self, key: BranchId, payload: Any) -> Any:
-        """Calls `find_done`. A search that returns False or an empty list has found nothing."""
-        done = await self.__call("find_done", key, payload)
-        return None if done is False or (isinstance(done, list | tuple) and not done) else done
+        return await self.__call("find_done", key, payload)
 
     async def __found(self, key: BranchId, payload: Any) -> Any:
         """Looks up the work of an interrupted call. Raises `Refuse` if there is none yet, but it may still appear."""
         left_s = self.__cut_short.left_s(key)  # first, because a slow search reports an earlier state
         done = await self.__find(key, payload)
-        if done is None and left_s > 0:
+        if not _proves_work(done) and left_s > 0:
             raise _unsettled(left_s)
         return done
 
@@ -479,9 +478,9 @@ class PerBranchManager:
                 if again and looks:
                     halt = isinstance(message, Halt)
                     value = await (self.__found if halt else self.__find)(key, payload)
-                    if value is None and halt:
+                    if not _proves_work(value) and halt:
                         raise Refuse(HALTED_REASON)
-                if value is None:
+                if not _proves_work(value):
                     value = await self.__noted(key, self.__call("do", key, payload))
         except Refuse as refuse:
             # A service may reject a retry, for example while it is still working on the call that was interrupted.
@@ -518,9 +517,19 @@ def _takes_all(method: Callable[..., Any]) -> bool:
     """Whether a `commit` or `abort` method takes `branch, payload, done` rather than only `branch`."""
     given = inspect.signature(method).parameters.values()
     positional = [each for each in given if each.kind is each.POSITIONAL_OR_KEYWORD]
-    # Parameters with defaults may have another purpose, so their names decide.
-    named = len(positional) >= 3 and (positional[1].name == "payload" or positional[2].name == "done")
+    # Parameters with defaults may have another purpose, so their names and defaults decide.
+    more = [
+        each.name
+        for each in positional[1:3]
+        if each.name in ("payload", "done") or each.default is None or each.default is each.empty
+    ]
+    named = len(more) == 2 and (more[0] == "payload" or more[1] == "done")
     return named or sum(each.default is each.empty for each in positional) == 3
+
+
+def _proves_work(found: Any) -> bool:
+    """Whether a result of `find_done` shows that the work is done. A search may return False or [] if it is not."""
+    return not (found is None or found is False or (isinstance(found, list | tuple) and not found))
 
 
 def _unsettled(left_s: float) -> Refuse:
