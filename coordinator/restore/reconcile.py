@@ -81,10 +81,17 @@ class Found:
 Judgement = Reconciled | Release | Wait | Found
 
 
-def decide_unknown(gid: str, told: Mapping[str, ParticipantRecords | None], without: AbstractSet[str]) -> Judgement:
+def decide_unknown(
+    gid: str,
+    told: Mapping[str, ParticipantRecords | None],
+    without: AbstractSet[str],
+    listed: AbstractSet[str] = frozenset(),
+) -> Judgement:
     """Judge a transaction of the lost range that is not in the ledger, but that a participant holds prepared.
 
     told: the answers of all registered participants; None for a participant that has not answered.
+    listed: the branches that participants list as in doubt. One whose work has failed is recorded as aborted, but stays
+        on that list until an abort has cleaned up after it.
     """
     found = [
         (participant, branch, state)
@@ -95,7 +102,8 @@ def decide_unknown(gid: str, told: Mapping[str, ParticipantRecords | None], with
     if "committed" in states:
         return _found(gid, Decision.COMMIT, "a participant has committed it", found, ("committed", "prepared"))
     if "aborted" in states:
-        return _found(gid, Decision.ABORT, "a participant has aborted it", found, ("prepared",))
+        owed = [(name, branch, state) for name, branch, state in found if state == "prepared" or branch in listed]
+        return _found(gid, Decision.ABORT, "a participant has aborted it", owed, ("prepared", "aborted"))
     if waiting := _unheard(told, without):
         return Wait(names=waiting)
     return _found(gid, Decision.ABORT, "its decision was lost, and nobody has committed it", found, ("prepared",))

@@ -7,7 +7,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from outlast.coordinator.protocol.messages import Gid
 
 from ..manager import BranchId, KnownBranch
-from ..rules.branch import CUT_SHORT, BranchRecord, State
+from ..rules.branch import CUT_SHORT, BranchRecord, State, reported_state
 
 RESERVED: Final = "outlast.reserved"
 """The reason in a branch's row, while its reservation is neither confirmed nor cancelled."""
@@ -68,7 +68,7 @@ def known_of(
 ) -> Sequence[KnownBranch]:
     """Returns the branches of these transactions, sorted. A row overrides the earlier list of prepared branches."""
     wanted = {str(gid) for gid in gids}
-    states = dict.fromkeys(prepared, State.PREPARED) | {key: row.state for key, row in rows.items()}
+    states = dict.fromkeys(prepared, State.PREPARED) | {key: reported_state(row) for key, row in rows.items()}
     return [
         KnownBranch(gid=key.gid, branch=key.branch, state=state.value)
         for key, state in sorted(states.items(), key=lambda each: each[0])

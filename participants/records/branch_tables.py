@@ -18,7 +18,7 @@ from outlast.coordinator.protocol.messages import Gid
 
 from ..lost_tables import report_created
 from ..manager import InDoubt, Known, KnownBranch
-from ..rules.branch import BranchRecord, Horizon, State
+from ..rules.branch import BranchRecord, Horizon, State, reported_state
 from .step_tables import StepTables
 
 _SCHEMA: Final = """
@@ -148,10 +148,12 @@ class Records:
             assert gid is not None, "the server validates every gid"
             cluster = gid.cluster
             rows = self._db.execute(
-                "SELECT branch, state FROM outlast_branch WHERE cluster = ? AND number = ? ORDER BY id",
+                "SELECT branch, state, reason FROM outlast_branch WHERE cluster = ? AND number = ? ORDER BY id",
                 (gid.cluster, gid.number),
             )
-            found += [KnownBranch(gid=text, branch=branch, state=state) for branch, state in rows]
+            for branch, state, reason in rows:
+                reported = reported_state(BranchRecord(state=State(state), reason=reason))
+                found.append(KnownBranch(gid=text, branch=branch, state=reported.value))
         horizon = self.horizons().get(cluster, Horizon())
         return Known(branches=tuple(found), epoch=horizon.epoch, floor=horizon.floor)
 

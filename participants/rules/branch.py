@@ -338,6 +338,14 @@ def crashed(branch: BranchRecord) -> BranchRecord:
     return BranchRecord() if branch.state in (WORKING, FENCED) else branch
 
 
+def reported_state(branch: BranchRecord) -> State:
+    """Returns the state to report to a restored cluster, which takes `PREPARED` for a yes vote.
+
+    A `PREPARED` record with a reason has not voted yes, so the lost cluster cannot have committed its transaction.
+    """
+    return ABORTED if branch.state is PREPARED and branch.reason is not None else branch.state
+
+
 def prunable(branch: BranchRecord, gid: str, horizon: Horizon) -> bool:
     """Whether the record may be pruned: only below the floor, never by age, and never while prepared or running."""
     return branch.state in (COMMITTED, ABORTED, READ_ONLY) and below_floor(gid, horizon)

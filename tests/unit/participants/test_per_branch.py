@@ -118,6 +118,7 @@ async def test_a_failed_prepare_stays_in_doubt_until_its_authorization_is_voided
         assert isinstance(await adapter.send(Prepare), Pending)
         assert isinstance(await adapter.send(message), Pending)
         assert [each.gid for each in await adapter.in_doubt()] == ["shop-1-1"]
+        assert [each.state for each in (await adapter.known(["shop-1-1"])).branches] == ["aborted"]
         adapter.indexed, adapter.faults = True, []
         assert isinstance(await adapter.send(message), answer)
         assert (adapter.charge, await adapter.in_doubt()) == ("reversed", [])
@@ -160,6 +161,17 @@ async def test_an_empty_search_result_is_not_a_charge(opened, clock, nothing):
 
 
 @pytest.mark.parametrize(("work", "revert"), [(Do, Undo), (Prepare, Abort)])
+async def test_work_whose_result_is_false_is_reversed(opened, clock, work, revert):
+    async with opened(Searching) as adapter:
+        adapter.nothing, adapter.faults = False, [OSError("no response")]
+        assert isinstance(await adapter.send(work), Pending)
+        assert isinstance(await adapter.send(revert), Pending)
+        clock.now_s += SETTLED_S
+        assert isinstance(await adapter.send(revert), Acked)
+        assert adapter.charge == "reversed"
+
+
+@pytest.mark.parametrize(("work", "revert"), [(Do, Undo), (Prepare, Abort)])
 async def test_work_whose_record_cannot_be_stored_counts_as_interrupted(opened, monkeypatch, work, revert):
     def full(*_):
         raise OSError("the disk is full")
@@ -177,8 +189,8 @@ async def test_work_whose_record_cannot_be_stored_counts_as_interrupted(opened, 
 
 async def test_optional_parameters_receive_the_payload_and_the_result(opened):
     class Defaults(Blind):
-        async def commit(self, branch, retries=3, pause_s=1):
-            self.charge = retries, pause_s
+        async def commit(self, branch, payload=None, retries=3):
+            self.charge = payload, retries
 
         async def abort(self, branch, payload=None, done=None):
             self.charge = payload, done
@@ -189,7 +201,7 @@ async def test_optional_parameters_receive_the_payload_and_the_result(opened):
         assert adapter.charge == ({"cents": 450}, "ch1")
         for kind, fields in ((Prepare, {"payload": b"1"}), (Commit, {})):
             await adapter.handle([Envelope(kind(gid="shop-1-2", branch="b", **fields), Stamp(epoch=1))])
-        assert adapter.charge == (3, 1)
+        assert adapter.charge == (None, 3)
 
 
 async def test_a_prepare_that_returns_the_services_response_is_not_read_only(opened, caplog):

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
+from outlast import Refuse
 from outlast.cluster.local.ports import free_ports
 from outlast.cluster.replication.memory_log import MemoryLog
 from outlast.coordinator.ledger.ledger import Ledger
@@ -22,6 +23,7 @@ from outlast.coordinator.restore.reconcile import ParticipantRecords as Said
 from outlast.coordinator.restore.saga_inquiry import SagaInquiry
 from outlast.participants.manager import Envelope, Unavailable
 from outlast.participants.null import NullManager
+from outlast.participants.per_branch import PerBranchManager
 from tests.support.nodes import configs, running
 from tests.support.participants import hang, honest, http
 from tests.support.silent_participant import Silent
@@ -295,6 +297,45 @@ async def test_lost_outcomes_are_recovered_from_the_participants(world):
         assert await world.states(*gids) == {both_committed: "cc", torn: "cc", both_prepared: "aa", one: "-a"}
         assert [await life.outcome(gid) for gid in gids] == ["forgotten", "committed", "aborted", "aborted"]
         assert (await life.node.show(torn))["reason"] == "a participant has committed it"
+
+
+class FailsToPrepare(PerBranchManager):
+    """Its `prepare` fails, and so does its cleanup while `is_down`."""
+
+    is_down = True
+
+    async def prepare(self, branch, payload):
+        raise OSError("no response")
+
+    async def commit(self, branch): ...
+
+    async def abort(self, branch):
+        if self.is_down:
+            raise Refuse("down")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("rounds_follow_at_once")
+async def test_a_failed_prepare_that_awaits_its_cleanup_is_no_yes_vote(tmp_path):
+    world = World(NullManager(), FailsToPrepare(tmp_path / "records.db"))
+    async with Life(world) as life:
+        await life.register()
+        copied = (await life.node.submit("a", "b", wait="none", timeout_s=300)).json["gid"]
+
+        async def is_held_by_both():
+            return await world.a.in_doubt() and await world.b.in_doubt()
+
+        await eventually(is_held_by_both)
+        await life.backup()
+        await world.prepare(world.b, "test-7-1")
+    world.b = FailsToPrepare(tmp_path / "records.db")
+    world.b.is_down = False
+    async with Life(world) as life:
+        await life.restore()
+        await life.register()
+        assert (await life.closed())["settled"] == {"committed": 0, "aborted": 2, "forgotten": 0}
+        assert await life.outcome(copied) == "aborted"
+        assert not await world.b.in_doubt()
 
 
 @pytest.mark.slow

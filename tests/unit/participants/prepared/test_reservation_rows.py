@@ -37,7 +37,7 @@ def test_a_row_with_a_result_is_not_a_tombstone(row, branch):
     key, found = branch_in(("shop", GID.number, "b", *row))
     assert (key, found) == (KEY, branch)
     (known,) = known_of([GID], [], {key: found})
-    assert known.state == branch.state.value
+    assert known.state == ("aborted" if branch == CUT_SHORT else branch.state.value)  # it has not voted yes
 
 
 def test_file_records_distinguish_reservations_from_prepared_changes():
