@@ -49,6 +49,10 @@ class Enlisted(ABC):
     async def prepare(self) -> None:
         """Inserts the branch's marker row and prepares the transaction. Raises the driver's errors."""
 
+    def interrupt(self) -> None:
+        """Closes the connection, so that the server rolls back, and no later statement can commit by itself."""
+        self._break_off()
+
     async def close(self) -> None:
         """Rolls back the transaction unless it is prepared, and releases the connection."""
         if self._closed:

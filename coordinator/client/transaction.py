@@ -89,6 +89,8 @@ class OpenBranch(Protocol):
     - `async end_within(seconds)` is called first, to make the database enforce the deadline.
     - `watch_statements(transaction)` is called in the application's task, to notice a missing `await` from then on.
     - `async keep()` is called when the block of `enlist` ends without an exception.
+    - `interrupt()` is called if the transaction aborts while another task is still in the block of `enlist`. It rolls
+      back, and makes that task's next statements fail. `close` and `settle` then wait until that block exits.
     - `undone()` is called if the transaction is aborted while it tries to commit.
     - `async settle(committed=...)` is called last. An unknown outcome counts as not committed, as it does when a
       local COMMIT fails.
@@ -153,8 +155,12 @@ class ApplicationTransaction:
         self._branches: dict[str, OpenBranch | None] = {}
         """The branches by name. The value is None while a branch is being opened."""
         self._unentered = UnenteredBlocks("async with")
-        self._working = 0
-        """The number of `enlist` blocks that are currently open."""
+        self._in_use: set[str] = set()
+        """The branches whose `enlist` blocks are currently open."""
+        self._interrupted: dict[str, Any] = {}
+        """The branches that were in use when the transaction aborted. Their own blocks release them."""
+        self._has_late_branch = False
+        """A task has tried to enlist a branch after the block exited."""
         self._failure: BaseException | None = None
         """The first exception that left a block of `enlist`."""
         self._unsettled: list[Any] = []
@@ -268,9 +274,9 @@ class ApplicationTransaction:
             if not told:
                 error.add_note(f"the abort request for {self.gid} failed; the cluster will abort at the deadline")
             return
-        if self._working:
+        if self._in_use:
             await _finish(self._give_up())
-            raise RuntimeError(f"{self.gid} is aborted because its block exited while a branch was still in use")
+            raise self._left_early
         if (mistake := self._unentered.mistake()) is not None:
             await _finish(self._give_up())
             raise mistake
@@ -309,11 +315,12 @@ class ApplicationTransaction:
     async def _enlisted(self, name: str, participant: str, source: Any, options: dict[str, Any]) -> AsyncIterator[Any]:
         self._unentered.entered(name)
         if self._known is None or self._left:
+            self._has_late_branch = self._left
             raise RuntimeError("branches can only be enlisted inside the transaction's block")
         if name in self._branches:
             raise ValueError(f"branch {name} is already enlisted; choose another name with branch=...")
         self._branches[name] = None
-        self._working += 1
+        self._in_use.add(name)
         try:
             opened = await self._open(name, participant, source, options)
             self._branches[name] = opened
@@ -323,6 +330,8 @@ class ApplicationTransaction:
             if hasattr(opened, "watch_statements"):
                 opened.watch_statements(self)
             yield opened.connection
+            if name in self._interrupted:
+                raise RuntimeError(f"{self.gid} was aborted while branch {name} was in use, so its work is rolled back")
             self._unsettled.sort(key=lambda branch: branch is opened)
             if hasattr(opened, "keep"):
                 await opened.keep()
@@ -330,7 +339,15 @@ class ApplicationTransaction:
             self._failure = self._failure or error
             raise
         finally:
-            self._working -= 1
+            self._in_use.remove(name)
+            if name in self._interrupted:
+                await _finish(self._release_interrupted(name))
+
+    async def _release_interrupted(self, name: str) -> None:
+        branch = self._interrupted.pop(name)
+        await self._release({name: branch})
+        if hasattr(branch, "settle"):
+            await branch.settle(committed=False)
 
     def is_announced(self, participant: str, branch: str) -> bool:
         """Whether the request that began the transaction has announced this branch, so that `enlist` needs none."""
@@ -384,6 +401,13 @@ class ApplicationTransaction:
         )
 
     @property
+    def _left_early(self) -> RuntimeError:
+        return RuntimeError(
+            f"{self.gid} is aborted because its block exited while a branch was still in use: inside the block, await "
+            "every task that calls tx.enlist"
+        )
+
+    @property
     def _too_late(self) -> str:
         return f"timeout: not done within {self._timeout_s:g} s"
 
@@ -398,6 +422,9 @@ class ApplicationTransaction:
         except BaseException:
             await _finish(self._give_up())
             raise
+        if self._has_late_branch:
+            await _finish(self._give_up())
+            raise self._left_early
         # A prepared branch no longer needs its connection, so close the connections while the commit is requested.
         closing = loop.create_task(self._close())
         wait = "ended" if self._has_hooks else self._wait
@@ -429,6 +456,7 @@ class ApplicationTransaction:
         loop = asyncio.get_running_loop()
         tasks = {name: loop.create_task(branch.prepare()) for name, branch in self._opened().items()}
         if not tasks:
+            await asyncio.sleep(0)  # lets tasks that nobody awaited reach `enlist`, or the commit would be empty
             return
         try:
             await asyncio.wait(tasks.values(), timeout=self.left_s)
@@ -468,9 +496,20 @@ class ApplicationTransaction:
         return self._known.decision is not None
 
     async def _close(self) -> None:
-        opened = self._opened()
-        for name in opened:
+        idle = {}
+        for name, branch in self._opened().items():
             self._branches[name] = None
+            if name in self._in_use and hasattr(branch, "interrupt"):
+                # `asyncio.gather` leaves the other tasks running when one fails. On a connection that was only rolled
+                # back, their next statements would commit outside the transaction.
+                self._interrupted[name] = branch
+                self._unsettled.remove(branch)
+                branch.interrupt()
+            else:
+                idle[name] = branch
+        await self._release(idle)
+
+    async def _release(self, opened: Mapping[str, OpenBranch]) -> None:
         done = await asyncio.gather(
             *(asyncio.wait_for(branch.close(), CLOSE_WITHIN_S) for branch in opened.values()), return_exceptions=True
         )

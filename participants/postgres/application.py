@@ -137,7 +137,8 @@ class PostgresWork(Enlisted):
     @property
     def is_connected(self) -> bool:
         """Whether the connection is open."""
-        return not self.connection.is_closed()
+        connection = _unwrapped(self.connection)  # a pool detaches its proxy as soon as the connection is lost
+        return connection is not None and not connection.is_closed()
 
     async def end_within(self, within_s: float) -> None:
         """Makes the server end the transaction if it lasts longer. Does nothing after `Postgres.begin_within`."""
@@ -166,7 +167,7 @@ class PostgresWork(Enlisted):
         self._prepared = True
 
     async def _end(self) -> None:
-        if self.connection.is_closed():
+        if not self.is_connected:
             return
         if self._prepared:
             # asyncpg does not know that PREPARE TRANSACTION has ended its transaction. Telling it so with a COMMIT
@@ -179,7 +180,8 @@ class PostgresWork(Enlisted):
             self.connection.terminate()
 
     def _break_off(self) -> None:
-        self.connection.terminate()
+        if self.is_connected:
+            self.connection.terminate()
 
     async def _release(self) -> None:
         await asyncio.shield(self._pool.release(self.connection))

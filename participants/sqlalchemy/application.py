@@ -113,6 +113,10 @@ class SqlAlchemy:
         await self.keep()
         await self._work.prepare()
 
+    def interrupt(self) -> None:
+        """Closes the driver's connection. The session stays bound to it until `close`, so it cannot commit."""
+        self._work.interrupt()
+
     async def close(self) -> None:
         """Releases the connection, and binds the session to its own engine again."""
         self._watch.stop()

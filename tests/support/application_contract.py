@@ -116,6 +116,37 @@ async def client(served: Participant, node: RunningNode) -> AsyncIterator[Client
         yield client
 
 
+async def outlive_the_abort(bank: Bank, client: Client, source: Any, take: Any) -> None:
+    """Checks a task that goes on in its `enlist` block, as it does when another task of `asyncio.gather` has failed."""
+    halfway, go_on = asyncio.Event(), asyncio.Event()
+
+    async def work() -> None:
+        async with tx.enlist("bank", source) as connection:
+            await take(connection, "ann", 10)
+            halfway.set()
+            await go_on.wait()
+            for _ in range(2):  # the second attempt must not reconnect
+                with pytest.raises(Exception, match=r"(?i)connect"):
+                    await take(connection, "bob", 10)
+
+    async def fail() -> None:
+        await halfway.wait()
+        raise KeyError("mine")
+
+    try:
+        with pytest.raises(KeyError):
+            async with client.transaction() as tx:
+                task = asyncio.create_task(work())
+                await asyncio.gather(task, fail())
+        await bank.over()
+    finally:
+        go_on.set()
+    with pytest.raises(RuntimeError, match="was aborted while branch bank was in use"):
+        await task
+    assert (await client.get(tx.gid, wait="ended")).aborted
+    assert (await bank.balance("ann"), await bank.balance("bob")) == (100, 100)
+
+
 @asynccontextmanager
 async def killed_at(
     bank: Bank, nodes: str, moment: str, account: str, *, timeout_s: float = DEADLINE_S
@@ -196,6 +227,13 @@ class ApplicationContract:
                 await bank.take(same, "ann", 10)
             assert (await client.get(tx.gid, wait="ended")).committed
         assert await bank.balance("ann") == 90
+
+    @pytest.mark.parametrize("is_single", [False, True])
+    async def test_a_task_that_outlives_the_abort_commits_nothing(
+        self, bank: Bank, client: Client, is_single: bool
+    ) -> None:
+        async with bank.pool() as pool, pool.acquire() as single:
+            await outlive_the_abort(bank, client, single if is_single else pool, bank.take)
 
     async def test_an_exception_leaves_nothing(self, bank: Bank, client: Client) -> None:
         async with bank.pool() as pool:

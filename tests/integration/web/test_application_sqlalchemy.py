@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from outlast.coordinator.client import Client, HooksPending, OutcomeUnknown, TransactionAborted
 from outlast.coordinator.client.adapters import source_of
 from tests.support.accounts import Account, address_of
-from tests.support.application_contract import Bank, Gate, client, gate, served
+from tests.support.application_contract import Bank, Gate, client, gate, outlive_the_abort, served
 from tests.support.mariadb_bank import bank as mariadb_bank
 from tests.support.mariadb_bank import mysql_bank
 from tests.support.postgres_bank import bank as postgres_bank
@@ -113,6 +113,19 @@ async def test_a_requests_session_stays_usable_afterwards(bank: Bank, client: Cl
         session.add(new)
         await session.commit()
         assert await names(session) == ["ann", "bob", "cy", "new"]
+
+
+async def test_a_task_that_outlives_the_abort_commits_nothing(bank: Bank, client: Client, engine: AsyncEngine) -> None:
+    async def take(session: AsyncSession, name: str, amount: int) -> None:
+        try:
+            (await session.get_one(Account, name)).balance -= amount
+            await session.commit()
+        finally:
+            await session.rollback()
+
+    async with AsyncSession(engine) as session:
+        await outlive_the_abort(bank, client, session, take)
+        assert await names(session) == ["ann", "bob", "cy"]
 
 
 async def test_a_session_may_be_closed_before_the_end(bank: Bank, client: Client, engine: AsyncEngine) -> None:

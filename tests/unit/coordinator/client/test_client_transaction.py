@@ -486,6 +486,23 @@ async def test_a_block_that_is_left_while_work_goes_on_is_aborted(client: Client
     assert tx.result.aborted
 
 
+@pytest.mark.parametrize("has_other_branch", [False, True])
+async def test_a_task_that_enlists_but_is_not_awaited_aborts(client: Client, has_other_branch: bool) -> None:
+    async def work() -> None:
+        async with tx.enlist("stock", Source()):
+            pass
+
+    with pytest.raises(RuntimeError, match="await every task"):
+        async with client.transaction() as tx:
+            if has_other_branch:
+                async with tx.enlist("orders", Source()):
+                    pass
+            task = asyncio.create_task(work())
+    with pytest.raises(RuntimeError, match="inside the transaction's block"):
+        await task
+    assert tx.result.aborted
+
+
 async def test_a_key_finds_the_transaction_again(client: Client) -> None:
     async with client.transaction(key="once", timeout_s=5) as tx:
         pass
