@@ -47,7 +47,17 @@ async def test_every_outcome_has_an_answer(place: Any, said: bytes, status: int,
         body, *rest = await place(client, 1800)
         assert rest == [status, headers]
         assert body.keys() == ({"gid"} if status == 200 else {"error"})
-        (most,) = re.findall(r"\*\*With the default settings, `submit` can take up to (\d+) s\.\*\*", PAGE)
+        (most,) = re.findall(r"\*\*With the default settings, `submit` can take about (\d+) s\.\*\*", PAGE)
         assert sum(pauses) <= int(most)
         if body.get("error") in ("unavailable", "the outcome is not known yet"):
             assert sum(pauses) > int(most) - 1, "it did not go on for as long as the page says"
+
+
+async def test_an_abort_that_is_not_final_asks_for_the_same_order_again(place: Any) -> None:
+    """A 409 would invite a new order number, while a repeated request can still place the first order."""
+    locked = http(200, transaction("abort", reason="inventory refused: locked", retryable=True))
+    busy = problem(429, "participant_backlog", retry_after_s=60.5)
+    no_later_attempt = http(200, {"transactions": [], "next": None})
+    async with scripted_nodes(each(locked, busy, no_later_attempt)) as nodes, nodes.client() as client:
+        timeless(client)
+        assert await place(client, 1800) == ({"error": "busy"}, 503, {"Retry-After": "1"})
