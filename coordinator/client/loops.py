@@ -16,9 +16,10 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Coroutine
+from concurrent.futures import CancelledError
 from contextlib import suppress
 from types import ModuleType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 _T = TypeVar("_T")
 
@@ -62,6 +63,59 @@ class _LoopWithoutThreads(asyncio.SelectorEventLoop):
         return await found
 
 
+class _Call(Generic[_T]):
+    """A coroutine that runs in `loop` while another thread waits for it.
+
+    A signal handler can interrupt the waiting thread at any point. If that thread held a lock that the loop needs, as
+    it does with a `concurrent.futures.Future`, the loop would hang. So the loop never acquires a lock here.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, _T]) -> None:
+        self._loop, self._work = loop, work
+        self._task: asyncio.Task[_T] | None = None
+        self._error: BaseException | None = None
+        self._running = threading.Lock()
+        self._running.acquire()
+
+    def begin(self) -> None:
+        """Start the work. Runs in the loop."""
+        self._task = self._loop.create_task(self._work)
+        self._task.add_done_callback(self._finish)
+
+    def _finish(self, task: asyncio.Task[_T]) -> None:
+        # Free the task in this thread. That runs a callback, in which Python would ignore a signal handler's exception.
+        self._task = None
+        if task.cancelled():
+            self._error = CancelledError("the client was closed during this call, which may have taken effect")
+        elif (error := task.exception()) is not None:
+            self._error = error
+        else:
+            self._result = task.result()
+        self._running.release()
+
+    def _cancel(self) -> None:
+        if self._task is not None:
+            self._loop.call_soon(self._task.cancel)  # after the task's first step, so that it can clean up
+
+    def wait(self, within_s: float | None) -> _T:
+        """Return the result, or raise TimeoutError. A timeout or an interruption cancels the work."""
+        is_done = False
+        try:
+            is_done = self._running.acquire(timeout=-1 if within_s is None else within_s)
+        finally:
+            if not is_done:
+                with suppress(RuntimeError):  # the loop was closed meanwhile
+                    self._loop.call_soon_threadsafe(self._cancel)
+        if not is_done:
+            raise TimeoutError
+        if self._error is not None:
+            try:
+                raise self._error
+            finally:
+                self._error = None  # a reference cycle would keep the caller's frames alive
+        return self._result
+
+
 class LoopBeside:
     """A running event loop, in a thread of its own."""
 
@@ -91,16 +145,9 @@ class LoopBeside:
         Returns a function that waits for the result, given a timeout in seconds. Interrupting that wait cancels the
         work.
         """
-        future = asyncio.run_coroutine_threadsafe(work, self.loop)
-
-        def wait(within_s: float | None) -> _T:
-            try:
-                return future.result(within_s)
-            except BaseException:
-                future.cancel()
-                raise
-
-        return wait
+        call = _Call(self.loop, work)
+        self.loop.call_soon_threadsafe(call.begin)
+        return call.wait
 
     def end(self) -> None:
         """Stop the loop. Call this once no work remains."""

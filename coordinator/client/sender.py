@@ -110,6 +110,8 @@ class Sender:
         self._connections: Connections | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the connections belong to, once a request has been sent."""
+        self._process = os.getpid()
+        """The process that the connections belong to."""
         self._heard = False
         """Whether any node has ever answered."""
 
@@ -142,6 +144,11 @@ class Sender:
     ) -> NodeResponse:
         """The answer of the node at `url`. Raises `Failed`."""
         if self._connections is None:
+            if self._loop is not None:
+                raise RuntimeError(
+                    "this client is closed. A call that was in progress when it closed may have taken effect: finish "
+                    "all calls before you close the client or leave its block"
+                )
             raise RuntimeError("use the client as a context manager: async with Client([...]) as client")
         loop = asyncio.get_running_loop()
         self._loop = self._loop or loop
@@ -151,6 +158,10 @@ class Sender:
                 "this client belongs to another event loop, so nothing was sent: create a Client in each event loop, "
                 "or use SyncClient"
             )
+        if self._process != os.getpid():
+            # A forked child has inherited the event loop. On a shared socket, it would read other processes' responses.
+            self._process = os.getpid()
+            self._connections.close()
         wanted = {**trace_headers(), **(headers or {})}
         wanted["Outlast-Wait-Ms"] = str(int(max(timeout_s / 2, timeout_s - ANSWER_MARGIN_S) * 1000))
         if data is not None:

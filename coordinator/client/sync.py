@@ -45,7 +45,7 @@ class _Worker:
     def __init__(self, client: Client) -> None:
         self.client = client
         self._beside = loop_beside()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler may use or close the client in the middle of a call
         self._is_over = False
         # Do not wait for this: the caller holds a lock, which other greenlets in the same thread may want. All calls
         # are scheduled after it anyway.
@@ -56,11 +56,18 @@ class _Worker:
 
         is_last: reject any later work, because the loop stops afterwards and its callers would wait forever.
         """
+        if self._beside.is_here:
+            # Waiting here would stop the loop, and with it every thread's calls.
+            work.close()
+            raise RuntimeError(
+                "a transaction's block was abandoned and then garbage-collected, so the transaction aborts at its "
+                "deadline: finish or close every generator that yields inside client.transaction()"
+            )
         with self._lock:
             if self._is_over:
                 work.close()
                 raise RuntimeError("this client is closed")
-            self._is_over = is_last
+            self._is_over |= is_last
             wait = self._beside.begin(work)
         return wait(within_s)
 
@@ -94,6 +101,10 @@ class _Worker:
 _inherited: Final[list[_Worker]] = []
 """Workers inherited from a parent process. Garbage-collecting them would close the parent's connections."""
 
+# Exit handlers run in reverse order, and `weakref` registers its own with the first finalizer. Creating one at import
+# keeps clients open for the handlers that the application registers later.
+weakref.finalize(_Worker, lambda: None)
+
 
 class _ProcessState:
     """The per-process state of a `SyncClient`."""
@@ -101,7 +112,7 @@ class _ProcessState:
     def __init__(self, client: Client, *, is_closed: bool = False) -> None:
         self.client = client
         self.is_closed = is_closed
-        self.lock = threading.Lock()
+        self.lock = threading.RLock()  # reentrant for signal handlers
         self.worker: _Worker | None = None
         self.end: Callable[[], object] = lambda: None
         """Closes the worker once. In a forked child, it only detaches the worker."""

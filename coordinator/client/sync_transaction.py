@@ -12,6 +12,7 @@ and the thread's next statement after the deadline fails.
 
 import asyncio
 import logging
+import os
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager
@@ -54,7 +55,9 @@ class SyncTransaction:
         self._wait_for = wait_for
         self._transaction = transaction
         self.gid = transaction.gid
-        self._thread = threading.get_ident()
+        self._thread = _current_thread()
+        self._was_used_elsewhere = False
+        """Another thread has tried to enlist a branch. The block's thread may never see that thread's exception."""
         self._seen = _Branches()
         self._works: list[Any] = []
         """The branches that have not been told the outcome, in the order in which their blocks ended."""
@@ -121,6 +124,11 @@ class SyncTransaction:
         """Prepares the branches in turn. If one fails, all roll back, and the event loop raises the error."""
         if (mistake := self._unentered.mistake()) is not None:
             raise mistake
+        if self._was_used_elsewhere:
+            raise RuntimeError(
+                f"{self.gid} is aborted because another thread tried to use it: call tx.enlist only in the thread that "
+                "began the transaction"
+            )
         if self._unfinished:
             self.roll_back()  # the event loop knows the cause, and aborts
             return
@@ -154,8 +162,14 @@ class SyncTransaction:
                 calls.callback(work.complete if is_committed else work.undo)
 
     def _check_thread(self) -> None:
-        if threading.get_ident() != self._thread:
+        if _current_thread() != self._thread:
+            self._was_used_elsewhere = True
             raise RuntimeError("a transaction can only be used in the thread that began it")
+
+
+def _current_thread() -> tuple[int, int]:
+    """Includes the process id, because a forked child inherits the id of its parent's thread."""
+    return os.getpid(), threading.get_ident()
 
 
 @contextmanager

@@ -430,8 +430,10 @@ async def test_misuse_raises_clear_errors(shop: Shop) -> None:
         with pytest.raises(InvalidRequest), shop.client.transaction() as tx, tx.enlist("nobody", connection):
             pytest.fail("nobody takes part")
         elsewhere = pytest.raises(RuntimeError, match="only be used in the thread that began it")
-        with shop.client.transaction() as tx, elsewhere, ThreadPoolExecutor(1) as other:
+        aborted = pytest.raises(RuntimeError, match="aborted because another thread")
+        with aborted, shop.client.transaction() as tx, elsewhere, ThreadPoolExecutor(1) as other:
             other.submit(tx.enlist("shop", connection).__enter__).result()
+        assert tx.result.aborted
         with pytest.raises(RuntimeError, match="inside the transaction's block"), tx.enlist("shop", connection):
             pytest.fail("it is over")
 

@@ -130,6 +130,18 @@ async def test_a_series_that_an_older_client_derived_from_a_later_attempt_is_fou
     assert (again.committed, again.gid) == (True, committed.gid)
 
 
+async def test_closing_the_client_during_a_call_does_not_claim_that_nothing_happened(
+    client: Client, scripted: ScriptedParticipant
+) -> None:
+    scripted.rule = on("prepare", hang)
+    call = asyncio.create_task(client.submit(ORDER))
+    await eventually(scripted.calls)
+    await client.close()
+    with pytest.raises(RuntimeError, match="may have taken effect"):
+        await call
+    scripted.cut()
+
+
 async def test_a_call_from_another_event_loop_sends_nothing(client: Client) -> None:
     with pytest.raises(RuntimeError, match="another event loop, so nothing was sent"):
         await asyncio.to_thread(asyncio.run, client.submit(ORDER))

@@ -3,16 +3,19 @@
 import asyncio
 import gc
 import inspect
+import itertools
 import subprocess
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta, timezone
 
 import pytest
 
 from outlast import Branch, Client, SyncClient
 from outlast.coordinator.client import InvalidRequest, Unavailable
+from outlast.coordinator.client.loops import LoopBeside
 
 HELPERS = {"transaction", "close"}
 """What is made otherwise: `transaction` works in the thread that calls it."""
@@ -101,7 +104,7 @@ async def test_close_fails_a_call_in_progress():
     call = asyncio.create_task(asyncio.to_thread(client.cluster))
     await arrived.wait()
     await asyncio.to_thread(client.close)
-    with pytest.raises((RuntimeError, asyncio.CancelledError)):
+    with pytest.raises((RuntimeError, asyncio.CancelledError), match="may have taken effect"):
         await call
     with pytest.raises(RuntimeError, match="is closed"):
         await asyncio.to_thread(client.cluster)
@@ -124,6 +127,68 @@ async def test_a_call_during_close_does_not_hang(client, monkeypatch):
     await asyncio.to_thread(work)
 
 
+async def test_a_signal_handler_can_close_the_client_during_a_call(client, monkeypatch):
+    def work():
+        beside = client._working()._beside
+        begin = beside.begin
+
+        def interrupted(call):
+            monkeypatch.undo()
+            wait = begin(call)
+            client.close()  # a signal handler runs in the thread that it interrupts
+            return wait
+
+        monkeypatch.setattr(beside, "begin", interrupted)
+        with suppress(RuntimeError, CancelledError):
+            client.cluster()
+
+    thread = threading.Thread(target=work, daemon=True)
+    thread.start()
+    await asyncio.to_thread(thread.join, 30)
+    assert not thread.is_alive()
+    assert alive() == []
+
+
+def test_an_exception_from_a_signal_handler_never_hangs_the_loop():
+    """Raises KeyboardInterrupt at each point in turn at which the waiting thread enters or leaves a function."""
+    beside = LoopBeside()
+
+    def interrupt(_frame, event, _argument):
+        if event in ("call", "return") and next(events) == point:
+            raise KeyboardInterrupt
+
+    for point in itertools.count():
+        events, wait = itertools.count(), beside.begin(asyncio.sleep(0.01))
+        with suppress(KeyboardInterrupt):
+            sys.setprofile(interrupt)
+            try:
+                wait(30)
+            finally:
+                sys.setprofile(None)
+        beside.begin(asyncio.sleep(0.01))(30)
+        if next(events) <= point:
+            break
+    beside.end()
+    assert point > 0
+
+
+async def test_a_block_that_is_collected_in_the_clients_thread_does_not_hang_the_client(client):
+    def rows():
+        with client.transaction():
+            yield
+
+    abandoned = rows()
+    await asyncio.to_thread(next, abandoned)
+
+    async def collect():
+        abandoned.close()
+
+    worker = client._share.worker
+    with pytest.raises(RuntimeError, match="abandoned and then garbage-collected"):
+        await asyncio.to_thread(worker.wait_for, collect(), 30)
+    assert (await asyncio.to_thread(client.submit, [Branch("stock")])).committed
+
+
 def test_fake_threads_raise_a_clear_error(monkeypatch):
     """As with eventlet, whose threads are one and the same."""
     monkeypatch.setattr(threading, "get_native_id", lambda: 7)
@@ -136,6 +201,49 @@ async def ran(*words):
     words = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", *words]
     done = await asyncio.to_thread(subprocess.run, words, capture_output=True, text=True, timeout=60, check=False)
     return done.returncode, done.stdout, done.stderr
+
+
+AT_EXIT = """
+import atexit, sys
+from outlast import SyncClient
+
+client = SyncClient([sys.argv[1]])
+atexit.register(lambda: print(client.participants()))
+client.cluster()
+"""
+
+
+@pytest.mark.slow
+async def test_an_exit_handler_can_use_the_client(node):
+    assert await ran(AT_EXIT, node.url) == (0, "()\n", "")
+
+
+INHERITED_LOOP = """
+import asyncio, os, sys
+from outlast import Client
+
+ports = []
+
+async def ask():
+    await client.cluster()
+    (origin,) = client._sender._connections._origins.values()
+    ports.extend(connection._transport.get_extra_info("sockname")[1] for connection in origin._idle)
+
+loop, client = asyncio.new_event_loop(), Client([sys.argv[1]])
+loop.run_until_complete(client.__aenter__())
+loop.run_until_complete(ask())
+if os.fork() == 0:
+    loop.run_until_complete(ask())
+    print(len(ports), len(set(ports)), flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+@pytest.mark.slow
+async def test_an_async_client_in_an_inherited_loop_does_not_share_its_parents_connections(node):
+    """Otherwise, one process could read the response to another's request."""
+    assert await ran(INHERITED_LOOP, node.url) == (0, "2 2\n", "")
 
 
 GREENLETS = """
