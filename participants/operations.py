@@ -62,7 +62,7 @@ from outlast.coordinator.client.interface import Declaration
 from outlast.coordinator.protocol.causes import OPERATION_FAILED
 from outlast.coordinator.protocol.messages import Done, Refused
 from outlast.coordinator.protocol.messages import Started as HasStarted
-from outlast.coordinator.reading.annotations import bare_types, class_of, with_constraints_of
+from outlast.coordinator.reading.annotations import bare_types, class_of, is_pydantic_field, with_constraints_of
 from outlast.coordinator.reading.conversion import Converter, Mismatch, describe
 from outlast.coordinator.reading.json_text import (
     MAX_NESTING,
@@ -372,7 +372,9 @@ class Operations:
         after = operation.require(what)
         given = {key: value for key, value in arguments.items() if key in after.kinds}
         after.check(given, accepted=True)
-        left_out = {key: value for key, value in operation.defaults.items() if key in after.kinds and key not in given}
+        left_out = {
+            key: operation.default(key) for key in after.kinds if key in operation.defaults and key not in given
+        }
         done = None if result is None else after.done.restore(json_value(result), f"{after.name}: done")
         writes = operation.outside_writes(refusable=False)
         return Call(
@@ -496,6 +498,7 @@ class _Operation:
         "after",
         "defaults",
         "done",
+        "field_defaults",
         "function",
         "hears",
         "key_parameters",
@@ -545,14 +548,22 @@ class _Operation:
                     f"{what}: a payload cannot be checked against the annotation {parameter.name}: "
                     f"{hints[parameter.name]}: {error}"
                 ) from error
-            if parameter.default is not parameter.empty:
+            is_field = is_pydantic_field(parameter.default)
+            if parameter.default is not parameter.empty and not (is_field and parameter.default.is_required()):
                 self.defaults[parameter.name] = parameter.default
+        self.field_defaults = [name for name, default in self.defaults.items() if is_pydantic_field(default)]
+        """The parameters such as `count: int = Field(1)`, for which Python would pass the `Field` object itself."""
         self.required = self.kinds.keys() - self.defaults.keys()
 
     @property
     def reserves(self) -> bool:
         """Whether the operation makes a reservation."""
         return After.CONFIRM in self.after or After.CANCEL in self.after
+
+    def default(self, name: str) -> Any:
+        """The value of an optional parameter that the payload omits."""
+        default = self.defaults[name]
+        return default.get_default(call_default_factory=True) if name in self.field_defaults else default
 
     def arguments_from(self, event: dict[str, Any]) -> dict[str, Any]:
         """Returns a handler's unchecked arguments for an event. Raises `Refuse`."""
@@ -566,6 +577,9 @@ class _Operation:
     def call(self, arguments: dict[str, Any], *, refusable: bool) -> Call:
         """Binds the function to these arguments. Raises `Refuse` if they do not match its parameters."""
         self.check(arguments)
+        for name in self.field_defaults:
+            if name not in arguments:
+                arguments[name] = self.default(name)
         writes = self.outside_writes(refusable=refusable)
         check = self._check_result if self.result_types else None
         return Call(self.name, lambda target: self.function(target, **arguments), writes, check, self.placement)

@@ -58,10 +58,15 @@ def is_pydantic(hint: Any) -> bool:
     return hasattr(hint, "__get_pydantic_core_schema__") or hasattr(hint, "__pydantic_validator__")
 
 
+def is_pydantic_field(default: Any) -> bool:
+    """Whether the default of a parameter or field is Pydantic's `Field(...)`, which describes a value but is none."""
+    fields = sys.modules.get("pydantic.fields")
+    return fields is not None and isinstance(default, fields.FieldInfo)
+
+
 def with_constraints_of(default: Any, hint: Any) -> Any:
     """`hint` with the constraints of a default such as `cents: int = Field(gt=0)`, which only a model would apply."""
-    fields = sys.modules.get("pydantic.fields")
-    if fields is not None and isinstance(default, fields.FieldInfo) and default.metadata:
+    if is_pydantic_field(default) and default.metadata:
         return Annotated[hint, *default.metadata]
     return hint
 

@@ -259,26 +259,52 @@ def _with_pydantic(hint: Any) -> Callable[[Any], Any]:
         return _pydantic_conversions[hint]
     import pydantic  # installed, because the annotation uses it
 
-    adapter = pydantic.TypeAdapter(hint)
+    try:
+        adapter = pydantic.TypeAdapter(hint)
+    except pydantic.PydanticUserError as error:
+        if typing.get_origin(hint) is not Annotated:
+            raise TypeError(str(error)) from error
+        return _constrained_afterwards(hint)
     # `json_of` writes the names of fields, not their aliases. Pydantic can accept both since version 2.11.
     has_by_name = "by_name" in inspect.signature(adapter.validate_json).parameters
     options: dict[str, Any] = {"by_name": True} if has_by_name else {}
 
     def convert(value: Any) -> Any:
-        try:
-            translated = _translated(hint, value, True)
-            if repr(translated) == repr(value):  # a strict model accepts a date as a string only in JSON mode
-                return adapter.validate_json(json_plain(value), **options)
-            return adapter.validate_python(translated, strict=False, **options)
-        except pydantic.ValidationError as error:
-            first = error.errors()[0]
-            raise Mismatch(f"is invalid: {first['msg']}", "".join(map(path_step, first["loc"]))) from error
-        except Exception as error:  # raised by a validator
-            raise Mismatch(f"is invalid: {type(error).__name__}: {error}") from error
+        translated = _translated(hint, value, True)
+        if repr(translated) == repr(value):  # a strict model accepts a date as a string only in JSON mode
+            return adapter.validate_json(json_plain(value), **options)
+        return adapter.validate_python(translated, strict=False, **options)
 
+    conversion = partial(_by_pydantic, convert)
     if isinstance(hint, type):
-        _pydantic_conversions[hint] = convert
+        _pydantic_conversions[hint] = conversion
+    return conversion
+
+
+def _constrained_afterwards(hint: Any) -> Callable[[Any], Any]:
+    """Builds a type that Pydantic cannot, such as `typing.TypedDict` on Python 3.11, and then applies `Annotated`."""
+    import pydantic
+
+    inner, *metadata = typing.get_args(hint)
+    converter, constraints = Converter(inner), pydantic.TypeAdapter[Any](Annotated[Any, *metadata])
+
+    def convert(value: Any) -> Any:
+        converted = converter.convert(value)
+        return None if converted is None else _by_pydantic(constraints.validate_python, converted)
+
     return convert
+
+
+def _by_pydantic(validate: Callable[[Any], Any], value: Any) -> Any:
+    import pydantic
+
+    try:
+        return validate(value)
+    except pydantic.ValidationError as error:
+        first = error.errors()[0]
+        raise Mismatch(f"is invalid: {first['msg']}", "".join(map(path_step, first["loc"]))) from error
+    except Exception as error:  # raised by a validator
+        raise Mismatch(f"is invalid: {type(error).__name__}: {error}") from error
 
 
 class _NotADecimal:

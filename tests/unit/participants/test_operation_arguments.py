@@ -387,3 +387,46 @@ def test_a_decimal_result_that_is_annotated_as_another_number_arrives_as_a_numbe
     payload = json_of({"op": "total"})
     result = result_of(operations.call(payload).run(object()))
     assert repr(operations.run_after(After.UNDO, None, payload, result)) == repr(received)
+
+
+class Stamp(msgspec.Struct):
+    cents: int
+
+
+@dataclass
+class Deposits:
+    items: Annotated[list[Deposit] | None, pydantic.Field(min_length=1)]
+
+
+@pytest.mark.parametrize(
+    ("declared", "valid", "invalid"),
+    [
+        ([Annotated[list[Deposit], pydantic.Field(min_length=1)]], [{"cents": 1}], []),
+        ([list[Deposit], pydantic.Field(min_length=1)], [{"cents": 1}], [{"cents": -1}]),
+        ([Annotated[list[Stamp], pydantic.Field(max_length=1)]], [Stamp(1)], [Stamp(1), Stamp(2)]),
+        ([Deposits], Deposits([{"cents": 1}]), Deposits([])),
+        ([Deposits], Deposits(None), {"items": [1]}),
+    ],
+)
+def test_pydantic_constraints_apply_to_types_that_pydantic_cannot_build(declared, valid, invalid):
+    operations = echo(*declared)
+    assert operations.run(None, json_of({"op": "echo", "value": valid})) == valid
+    with pytest.raises(Refuse, match=r"bad_arguments: value\S* of echo is invalid"):
+        operations.run(None, json_of({"op": "echo", "value": invalid}))
+
+
+def test_an_omitted_argument_gets_the_default_of_its_pydantic_field():
+    operations = Operations()
+
+    @operations.operation
+    def pay(branch: object, cents: int = pydantic.Field(gt=0), waive_fee: bool = pydantic.Field(default=False)) -> Any:
+        return cents, waive_fee
+
+    @pay.undo
+    def refund(branch: object, done: None, cents: int, waive_fee: bool) -> Any:
+        return cents, waive_fee
+
+    payload = json_of({"op": "pay", "cents": 5})
+    assert operations.run(None, payload) == operations.run_after(After.UNDO, None, payload, None) == (5, False)
+    with pytest.raises(Refuse, match="bad_arguments: pay needs cents"):
+        operations.run(None, json_of({"op": "pay"}))
