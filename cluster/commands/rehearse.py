@@ -67,8 +67,8 @@ async def _rehearse(sandbox: Sandbox, lines: Iterable[str], but_for: Collection[
             # payload detects one that reverts other transactions' changes.
             for other in dict.fromkeys((payload, before.get(name, payload))):
                 with suppress(NotTried):  # some payloads only work once
-                    await rehearse_in(sandbox, payload, [other], but_for, but_for)
-                    outcome = "undone"
+                    changed = await rehearse_in(sandbox, payload, [other], but_for, but_for)
+                    outcome = "undone" if changed else "not tested, because the operation changed no row"
             before[name] = payload
         except Refuse as refusal:
             outcome = f"refused ({one_line(str(refusal))})"

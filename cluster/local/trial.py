@@ -12,6 +12,7 @@ similarity, so tables need no key.
 """
 
 import os
+import warnings
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
@@ -144,6 +145,7 @@ def rehearse(
     may_leave: tables in which the compensation is expected to leave changes.
 
     Exceptions from the operation, its compensation or its confirm propagate, including the operation's `Refuse`.
+    Issues a `UserWarning` if the operation changes no row, because an empty compensation would then pass too.
     """
     for each in (meanwhile, but_for, may_leave):
         if isinstance(each, str | Mapping):
@@ -152,9 +154,17 @@ def rehearse(
     others = [json_of(each) for each in ([payload] if meanwhile is None else meanwhile)]
     try:
         with entered(aclosing(open_sandbox(source, operations, first_schema))) as (sandbox, wait):
-            wait(rehearse_in(sandbox, json_of(payload), others, but_for, may_leave))
+            changed = wait(rehearse_in(sandbox, json_of(payload), others, but_for, may_leave))
     except WrongUndo as error:
         raise error.with_traceback(None) from error.__cause__  # hide Outlast's own frames
+    undo, operation = operations.taken_back_by(json_of(payload))
+    if not changed and not operations.undoes_refused(json_of(payload), undo):
+        warnings.warn(
+            f"{operation} changed no row, so this rehearsal has not tested its {undo.value}. Check that the database "
+            "contains the rows that the payload refers to. If the operation is not meant to change rows, test it with "
+            "`trial`",
+            stacklevel=2,
+        )
 
 
 class WrongUndo(AssertionError):
@@ -167,11 +177,12 @@ class NotTried(WrongUndo):
 
 async def rehearse_in(
     sandbox: Sandbox, payload: bytes, meanwhile: Sequence[bytes], but_for: Collection[str], may_leave: Collection[str]
-) -> None:
-    """The implementation of `rehearse`, on an open sandbox."""
+) -> bool:
+    """The implementation of `rehearse`, on an open sandbox. Returns whether the operation has changed any row."""
     undo, operation = sandbox.operations.taken_back_by(payload)
     name = f"the {undo.value} of {operation}"
     sandbox.noting = True
+    changed = False
 
     async def run(key: BranchId, text: bytes, then: After | None = None, result: bytes | None = None) -> bytes | None:
         with recorded_alarms() as alarms:
@@ -183,10 +194,13 @@ async def rehearse_in(
 
     async def after(other: bytes | None, *, then: After | None = undo) -> Changes:
         """The changes from the operation, `other`, and the follow-up `then`. If `then` is None, only `other` runs."""
+        nonlocal changed
         await sandbox.begin()
         result = await run(_OWN, payload) if then else None
         if other is not None:
             await run(_OTHERS, other)
+        elif then is undo:
+            changed = any(any(rows.values()) for rows in (await sandbox.changes()).values())
         if then:
             try:
                 await run(_OWN, payload, then, result)
@@ -217,6 +231,7 @@ async def rehearse_in(
             raise NotTried(f"{name} was not tested with concurrent work, because {why}") from refusal
         if wanted is not None:
             compare(found, wanted, await after(other, then=None), ", with concurrent work")
+    return changed
 
 
 def _left(

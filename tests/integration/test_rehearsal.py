@@ -466,3 +466,11 @@ def test_a_rehearsal_fails_if_a_function_writes_through_a_separate_engine(kind: 
 
     with pytest.raises(AssertionError, match=r"(?s)may have changed real data.*pay wrote through a separate SQLAlch"):
         rehearse(kind.source, operations, PAY)
+
+
+def test_a_rehearsal_warns_if_the_operation_changes_no_row(kind: Kind) -> None:
+    operations = kind.operations(DO[:1], [])
+    for payload in (PAY | {"name": "nobody"}, PAY | {"cents": 0}):
+        with pytest.warns(UserWarning, match="pay changed no row, so this rehearsal has not tested its undo") as caught:
+            rehearse(kind.source, operations, payload, meanwhile=[PAY])
+        assert [each.filename for each in caught] == [__file__]
