@@ -375,6 +375,14 @@ class Operations:
         left_out = {
             key: operation.default(key) for key in after.kinds if key in operation.defaults and key not in given
         }
+        if left_out and (unknown := arguments.keys() - operation.kinds.keys()):
+            _log.warning(
+                "%s ignores %s, which the operation does not take, and uses the default of %s. If a parameter was "
+                "renamed after the operation ran, check the data",
+                after.name,
+                ", ".join(sorted(unknown)),
+                ", ".join(left_out),
+            )
         done = None if result is None else after.done.restore(json_value(result), f"{after.name}: done")
         writes = operation.outside_writes(refusable=False)
         return Call(

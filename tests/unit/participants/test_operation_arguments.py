@@ -430,3 +430,17 @@ def test_an_omitted_argument_gets_the_default_of_its_pydantic_field():
     assert operations.run(None, payload) == operations.run_after(After.UNDO, None, payload, None) == (5, False)
     with pytest.raises(Refuse, match="bad_arguments: pay needs cents"):
         operations.run(None, json_of({"op": "pay"}))
+
+
+def test_a_compensation_warns_if_a_default_may_stand_in_for_a_renamed_parameter(caplog):
+    operations = echo(int, 1)
+
+    @operations.undo("echo")
+    def undo(branch: object, done: None, value: int) -> Any:
+        return value
+
+    for arguments in ({}, {"value": 7, "removed": 1}):
+        operations.run_after(After.UNDO, None, json_of({"op": "echo", **arguments}), None)
+    assert not caplog.records
+    assert operations.run_after(After.UNDO, None, json_of({"op": "echo", "amount": 7}), None) == 1
+    assert "ignores amount, which the operation does not take, and uses the default of value" in caplog.text
