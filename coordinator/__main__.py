@@ -29,6 +29,7 @@ from .credentials import Credentials
 from .descriptors import make_room
 from .http.audit import AUDIT_LOGGER
 from .http.routes.kill_on_request import Trial
+from .levels import SINGLE_NODE_SNAPSHOTS
 from .node import Node
 from .reading.files import path_of
 from .restore.generation import claim, identity
@@ -160,12 +161,14 @@ def make_log(config: NodeConfig, on_fatal: OnFatal, tls: Tls, *, rejoin: bool) -
     """
     folder = config.data / "log"
     if len(config.nodes) == 1:
+        compacts = config.compatibility.announced >= SINGLE_NODE_SNAPSHOTS
         return SoloLog(
             folder,
             config.node,
             max_command_bytes=2 * config.limits.max_command_bytes,
             on_fatal=on_fatal,
             understands=config.compatibility.announced,
+            compaction=RaftSettings(snapshot_log_bytes=config.limits.compact_log_bytes) if compacts else None,
         )
     settings = _raft_settings(config)
     transport = SocketTransport(

@@ -113,6 +113,9 @@ NAMED_PARTICIPANTS: Final = 10
 COVERED_KEYS: Final = 10
 """From this level on, a saga can hold the idempotency keys of others, as a batch of events does."""
 
+SINGLE_NODE_SNAPSHOTS: Final = 10
+"""A single node compacts its log only if it may use this level, because older versions cannot read a trimmed log."""
+
 ENTRY_LEVELS: Final[Mapping[type, int]] = {
     TookOver: 1,
     Begun: 1,

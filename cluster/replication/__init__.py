@@ -12,6 +12,8 @@ what a transaction is, and it imports nothing from the rest of Outlast.
 | `storage/` | the durable journal on disk |
 | `solo.py` | implements the log on one disk, for a single-node cluster |
 | `solo_file.py` | defines that log's file format, and tells a torn write from damage |
+| `solo_writer.py` | appends to that log's file, and trims it |
+| `solo_compaction.py` | decides when that log takes a snapshot |
 | `memory_log.py` | implements the log in memory, for tests |
 | `offline.py` | reads the log of a stopped node |
 | `settings.py` | timeouts and limits |

@@ -80,7 +80,8 @@ class StateMachine(Protocol):
     """The replicated state. No method may call back into the log, or raise for any bytes that a proposal can contain.
 
     The one exception is `NeedsNewer`, which `apply` and `restore` may raise, leaving the state unchanged. The node then
-    stops instead of misinterpreting data that other replicas may well understand.
+    stops instead of misinterpreting data that other replicas may well understand. For the same reason, `restore` raises
+    `CannotStart` for an intact snapshot that contradicts the node's configuration.
     """
 
     def apply(self, command: bytes) -> object:

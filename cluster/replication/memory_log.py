@@ -161,12 +161,13 @@ class MemoryLog:
                 future.set_result(result)
 
     def _fail(self, error: BaseException) -> None:
-        """Stop permanently because of `error`."""
+        """Stop permanently because of `error`. Only the first failure is reported."""
         self._lead(leading=False)
         waiting, self._waiting = self._waiting, []
         abandon(waiting, "the node failed")
-        if self._on_fatal is not None:
-            asyncio.get_running_loop().call_soon(self._on_fatal, error)
+        on_fatal, self._on_fatal = self._on_fatal, None
+        if on_fatal is not None:
+            asyncio.get_running_loop().call_soon(on_fatal, error)
 
     def _lead(self, *, leading: bool) -> None:
         if self._leading == leading:

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from .raft.raft_journal import RaftJournal, file_journal
 from .raft.snapshot import Snapshots, recover
-from .solo import TERM_FILE, SoloLogBroken, checked
+from .solo import TERM_FILE, SoloLogBroken, checked, snapshot_for
 from .solo_file import parse
 from .storage.disk import RealDisk
 from .storage.journal import JournalSettings
@@ -99,25 +99,29 @@ def _read_without_end(folder: Path, machine: Readable, damage: JournalCorrupt) -
 
 
 def _read_single(folder: Path, machine: Readable) -> Offline:
-    """Apply a single node's commands, up to the first damaged one. There is no other disk to recover from."""
+    """Load a single node's snapshot, and apply the commands up to the first damaged one. There is no other disk."""
     path, directory = folder / LOG_OF_ONE, RealDisk(folder)
     directory.lock()
     try:
         content = path.read_bytes()
-        term, damaged = 0, False
+        term, damage = 0, None
         try:
             term = TermFile(folder / TERM_FILE).load()[0]
-            commands, _ = checked(path, content, term)
-        except (SoloLogBroken, TermFileBroken):
-            commands, _ = parse(content)
-            if not commands:
-                raise
-            damaged = True
+            parsed = checked(path, content, term)
+        except (SoloLogBroken, TermFileBroken) as error:
+            parsed, damage = parse(content), error
+        search = snapshot_for(path, parsed, Snapshots(directory), machine.restore)
     finally:
         directory.unlock()
-    for command in commands:
+    last = max(search.index, parsed.last)
+    if damage is not None and last == 0:
+        raise damage
+    if search.found is not None:
+        _snapshot, put = search.found
+        put()
+    for command in parsed.after(search.index):
         machine.apply(command)
-    return Offline(committed=len(commands), last=len(commands), term=term, voter=True, damaged=damaged)
+    return Offline(committed=last, last=last, term=term, voter=True, damaged=damage is not None or last > parsed.last)
 
 
 def committed_of(journal: RaftJournal, machine: Readable) -> Offline:

@@ -2,7 +2,7 @@
 
 Commands are appended to one file, each with its length and checksum, and are applied only once they are durable. One
 sync covers all pending commands (group commit). Syncs run on a separate thread, so that a stalled disk does not block
-the event loop.
+the event loop. Snapshots keep the file short (`solo_compaction.py`).
 
 A single-node configuration refuses the directory of a multi-node cluster, and vice versa (`raft/raft_journal.py`). In
 either case the node would otherwise start with an empty state.
@@ -22,8 +22,12 @@ from pathlib import Path
 
 from .log import MAX_COMMAND_BYTES, CannotStart, Leadership, OnFatal, StateMachine
 from .memory_log import MemoryLog, Waiting, abandon
-from .solo_file import HEADER, framed, is_torn, parse
-from .storage.disk import RealDisk, sync_data
+from .raft.snapshot import Restore, Search, Snapshots, newest_readable
+from .settings import RaftSettings
+from .solo_compaction import Checkpoint, SoloCompaction
+from .solo_file import HEADER, TRIMMED_HEADER, Parsed, framed, is_torn, parse
+from .solo_writer import Position, SoloWriter, write_all
+from .storage.disk import RealDisk
 from .storage.term import TermFile, sync_folder
 from .voters.status_file import LOG_OF_ONE, is_of_several
 from .voters.voter_status import FIXED
@@ -32,6 +36,11 @@ _log = logging.getLogger(__name__)
 
 TERM_FILE = "term.json"
 _REPLAYED_PER_TURN = 1000
+_RECOVER = (
+    "Nothing was changed. Run `outlast recover`, which keeps the earlier entries and asks the participants about the "
+    "rest (`outlast help BACKUP`)"
+)
+_PUT_BACK = "Nothing was changed. Put the file back, or follow `outlast help BACKUP` to restore a backup"
 
 
 class NotAlone(CannotStart):
@@ -39,13 +48,14 @@ class NotAlone(CannotStart):
 
 
 class SoloLogBroken(CannotStart):
-    """The file is damaged, missing, or not an Outlast command log. The message names the file."""
+    """The log or its snapshots are damaged or missing. The message names the file."""
 
 
 class SoloLog(MemoryLog):
     """A `MemoryLog` that makes commands durable in `folder` before it applies them.
 
-    `start` replays all commands. Every start increments the term.
+    `start` loads the newest snapshot, and replays the commands after it. Every start increments the term.
+    `compaction` holds the thresholds for snapshots. Without it, the log takes none, and its file keeps growing.
     """
 
     def __init__(
@@ -57,6 +67,7 @@ class SoloLog(MemoryLog):
         proposals_max: int = 100_000,
         on_fatal: OnFatal | None = None,
         understands: int = 1,
+        compaction: RaftSettings | None = None,
     ) -> None:
         super().__init__(
             node,
@@ -66,19 +77,21 @@ class SoloLog(MemoryLog):
             understands=understands,
         )
         self._folder = folder
-        self._handle: int | None = None
+        self._settings = compaction
+        self._compaction: SoloCompaction | None = None
+        self._writer: SoloWriter | None = None
         self._directory: RealDisk | None = None
         self._disk: ThreadPoolExecutor | None = None
         self._syncing: asyncio.Future[None] | None = None
 
     async def start(self, machine: StateMachine, on_leadership: Callable[[Leadership], None]) -> None:
-        """Replay the file, begin a new term, and lead.
-
-        Raises OSError, `FolderLocked`, `NotAlone`, `SoloLogBroken`, `TermFileBroken`.
-        """
+        """Restore the state, begin a new term, and lead. Raises OSError or `CannotStart`."""
         loop = asyncio.get_running_loop()
         self._disk = ThreadPoolExecutor(max_workers=1, thread_name_prefix=f"{self._node}-disk")
-        commands = await loop.run_in_executor(self._disk, self._open)
+        search, commands = await loop.run_in_executor(self._disk, self._open, machine)
+        if search.found is not None:
+            _snapshot, put = search.found
+            put()
         for number, command in enumerate(commands, start=1):
             machine.apply(command)
             if number % _REPLAYED_PER_TURN == 0:
@@ -86,7 +99,8 @@ class SoloLog(MemoryLog):
         await super().start(machine, on_leadership)
 
     async def stop(self) -> None:
-        """Wait for the running sync, and close the file. Pending proposals fail with `ProposalUnknown`."""
+        """Wait for a running sync or compaction, and close the file. Pending proposals fail with `ProposalUnknown`."""
+        compaction, self._compaction = self._compaction, None
         waiting, self._waiting = self._waiting, []
         abandon(waiting, "the node was stopped")
         if self._syncing is not None:
@@ -94,23 +108,25 @@ class SoloLog(MemoryLog):
             # A separate callback reports the sync; let it apply the commands before the end is reported.
             await asyncio.sleep(0)
         await super().stop()
+        if compaction is not None and compaction.task is not None:
+            await asyncio.wait([compaction.task])
         if self._disk is not None:
             self._disk.shutdown()
             self._disk = None
-        if self._handle is not None:
-            os.close(self._handle)
-            self._handle = None
+        if self._writer is not None:
+            self._writer.close()
+            self._writer = None
         if self._directory is not None:
             self._directory.unlock()
             self._directory = None
 
     def _work(self) -> None:
         self._woken = False
-        if self._syncing is not None or not self._waiting or self._disk is None:
+        if self._syncing is not None or not self._waiting or self._writer is None:
             return  # pending commands are written with the next sync
         batch, self._waiting = self._waiting, []
-        frames = b"".join(framed(command) for command, _future in batch)
-        self._syncing = asyncio.get_running_loop().run_in_executor(self._disk, self._write, frames)
+        records = [framed(command) for command, _future in batch]
+        self._syncing = asyncio.get_running_loop().run_in_executor(self._disk, self._writer.append, records)
         self._syncing.add_done_callback(lambda done: self._synced(done, batch))
 
     def _synced(self, done: asyncio.Future[None], batch: Waiting) -> None:
@@ -122,10 +138,12 @@ class SoloLog(MemoryLog):
             self._fail(error)
             return
         self._apply(batch)
+        if self._leading and self._compaction is not None:
+            self._compaction.start_if_due()  # all written commands are applied, and no write is running
         self._work()
 
-    def _open(self) -> list[bytes]:
-        """On the disk thread: read all commands, truncate a torn tail, and store the new term."""
+    def _open(self, machine: StateMachine) -> tuple[Search, list[bytes]]:
+        """On the disk thread: return the newest snapshot and the commands after it, and store the new term."""
         if is_of_several(self._folder):
             raise NotAlone(
                 f"{self._folder} belongs to a cluster of several members, but {self._node}'s configuration lists "
@@ -138,41 +156,58 @@ class SoloLog(MemoryLog):
             undo.callback(directory.unlock)
             last_term = terms.load()[0]
             content = path.read_bytes() if path.exists() else b""
-            commands, end = checked(path, content, last_term)
+            parsed = checked(path, content, last_term)
+            snapshots = Snapshots(directory)
+            search = snapshot_for(path, parsed, snapshots, machine.restore)
+            if search.index > parsed.last:
+                raise SoloLogBroken(
+                    f"{path} ends at entry {parsed.last}, but a snapshot shows that it had at least {search.index} "
+                    f"entries. {_RECOVER}"
+                )
+            for index in search.unreadable:
+                snapshots.set_aside(index)
+            end = parsed.end
             handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
             undo.callback(os.close, handle)
             if end < len(content):
                 _log.warning("%s: truncated a torn tail of %d bytes at offset %d", path, len(content) - end, end)
                 os.ftruncate(handle, end)
             if end == 0:
-                _write_all(handle, HEADER)
+                write_all(handle, HEADER)
             os.fsync(handle)
             sync_folder(self._folder)
             self._term = last_term + 1
             terms.store(self._term, self._node)
             undo.pop_all()
-        self._handle, self._directory = handle, directory
-        return commands
+        self._directory = directory
+        self._writer = SoloWriter(directory, handle, Position(index=parsed.last, offset=max(end, len(HEADER))))
+        if self._settings is not None:
+            assert self._disk is not None
+            self._compaction = SoloCompaction(
+                node=self._node,
+                term=self._term,
+                machine=machine,
+                disk=directory,
+                snapshots=snapshots,
+                writer=self._writer,
+                appender=self._disk,
+                newest=_checkpoint(search, parsed),
+                settings=self._settings,
+                failed=self._fail,
+            )
+        return search, parsed.after(search.index)
 
-    def _write(self, frames: bytes) -> None:
-        """On the disk thread: write all frames, and sync them once."""
-        assert self._handle is not None
-        _write_all(self._handle, frames)
-        sync_data(self._handle)
 
-
-def checked(path: Path, content: bytes, last_term: int) -> tuple[list[bytes], int]:
-    """Return the file's commands, and the offset at which a torn tail would begin. Raises `SoloLogBroken`."""
-    if not HEADER.startswith(content[: len(HEADER)]):
-        raise SoloLogBroken(f"{path} is not an Outlast command log")
-    commands, end = parse(content)
+def checked(path: Path, content: bytes, last_term: int) -> Parsed:
+    """Parse the file, in which only a torn tail may follow the valid records. Raises `SoloLogBroken`."""
+    parsed = parse(content)
+    end = parsed.end
+    if not (HEADER.startswith(content[: len(HEADER)]) or (content.startswith(TRIMMED_HEADER) and end > 0)):
+        raise SoloLogBroken(f"{path} is not an Outlast command log, or its header is damaged. {_RECOVER}")
     # The first start makes the header durable, then the term, and then commands. No crash can reverse that order.
     if end == 0 and last_term > 0:
-        raise SoloLogBroken(
-            f"{path} is missing or empty, although this node has run before. Nothing was changed. Put the file back, "
-            "or follow `outlast help BACKUP` to restore a backup"
-        )
-    if commands and last_term == 0:
+        raise SoloLogBroken(f"{path} is missing or empty, although this node has run before. {_PUT_BACK}")
+    if parsed.last > 0 and last_term == 0:
         raise SoloLogBroken(
             f"{path.with_name(TERM_FILE)} is missing, although {path} has entries. Nothing was changed. Put the file "
             "back, or run `outlast recover` (`outlast help BACKUP`)"
@@ -180,13 +215,25 @@ def checked(path: Path, content: bytes, last_term: int) -> tuple[list[bytes], in
     if end > 0 and not is_torn(content, end):
         raise SoloLogBroken(
             f"{path} is damaged at byte {end} of {len(content)}. The entries from there on may include decisions, and "
-            "a single node has no other copy of them. Nothing was changed. Run `outlast recover`, which keeps the "
-            "earlier entries and asks the participants about the rest (`outlast help BACKUP`)"
+            f"a single node has no other copy of them. {_RECOVER}"
         )
-    return commands, end
+    return parsed
 
 
-def _write_all(handle: int, data: bytes) -> None:
-    rest = memoryview(data)
-    while rest:
-        rest = rest[os.write(handle, rest) :]
+def snapshot_for(path: Path, parsed: Parsed, snapshots: Snapshots, restore: Restore) -> Search:
+    """Decode the newest readable snapshot that leaves no gap before the log. Raises `CannotStart` or OSError."""
+    search = newest_readable(snapshots, parsed.base, restore)
+    if search.found is None and parsed.base > 0:
+        raise SoloLogBroken(
+            f"{path} begins after entry {parsed.base}, and no snapshot of the earlier entries can be read "
+            f"({search.why_none}). {_PUT_BACK}"
+        )
+    return search
+
+
+def _checkpoint(search: Search, parsed: Parsed) -> Checkpoint | None:
+    if search.found is None:
+        return None
+    snapshot, _put = search.found
+    position = Position(index=snapshot.index, offset=parsed.offset_after(snapshot.index))
+    return Checkpoint(position=position, size=snapshot.size)

@@ -1,7 +1,12 @@
 """Defines the file format of a single node's log, and distinguishes a write that a crash interrupted from damage.
 
     file      header | record | record | ...
+    header    `HEADER`, if the file begins with the node's first command; otherwise
+              `TRIMMED_HEADER` | base 8 | CRC-32 of the base 4
     record    length 4 | CRC-32 of the length and the command 4 | command
+
+The *base* is the number of earlier commands, which only a snapshot holds (`solo_compaction.py`). Versions that take no
+snapshots refuse a trimmed file because of its header.
 
 Records are appended, and acknowledged only after a sync. A crash can therefore leave an unacknowledged, incomplete
 record at the end of the file, which is safe to discard. Any other invalid record may hold a decision of which there is
@@ -16,12 +21,44 @@ One case cannot be distinguished from a torn write: damage that cuts off or zero
 
 import struct
 import zlib
+from dataclasses import dataclass
 from typing import Final
 
 from .storage.records import SECTOR_BYTES, end_of_data
 
 HEADER: Final = b"outlast solo log 1\n"
+TRIMMED_HEADER: Final = b"outlast solo log 2\n"
+_BASE: Final = struct.Struct("<QI")
 _FRAME: Final = struct.Struct("<II")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Parsed:
+    """The commands before a file's first invalid record."""
+
+    base: int = 0
+    commands: list[bytes]
+    end: int
+    """The offset at which the commands end; 0 if the header is incomplete, or its base is damaged."""
+
+    @property
+    def last(self) -> int:
+        """The index of the last command. The node's first command has index 1."""
+        return self.base + len(self.commands)
+
+    def after(self, index: int) -> list[bytes]:
+        """The commands that follow the one at `index`, which must be at least `base`."""
+        assert index >= self.base
+        return self.commands[index - self.base :]
+
+    def offset_after(self, index: int) -> int:
+        """The offset at which the command at `index` ends."""
+        return self.end - sum(_FRAME.size + len(command) for command in self.after(index))
+
+
+def trimmed_header(base: int) -> bytes:
+    """The header of a file that omits the first `base` commands."""
+    return TRIMMED_HEADER + _BASE.pack(base, zlib.crc32(base.to_bytes(8, "little")))
 
 
 def framed(command: bytes) -> bytes:
@@ -29,16 +66,21 @@ def framed(command: bytes) -> bytes:
     return _FRAME.pack(len(command), _checksum(command)) + command
 
 
-def parse(content: bytes) -> tuple[list[bytes], int]:
-    """Return the commands before the first invalid record, and the offset at which they end (0 without a header)."""
-    commands: list[bytes] = []
-    position = len(HEADER)
+def parse(content: bytes) -> Parsed:
+    """Read a file up to its first invalid record."""
+    base, position = 0, len(HEADER)
+    if content.startswith(TRIMMED_HEADER):
+        base = int.from_bytes(content[position : position + 8], "little")
+        position += _BASE.size
+        if not content.startswith(trimmed_header(base)):
+            return Parsed(commands=[], end=0)
     if len(content) < position:
-        return commands, 0
+        return Parsed(commands=[], end=0)
+    commands: list[bytes] = []
     while (command := _command_at(content, position)) is not None:
         commands.append(command)
         position += _FRAME.size + len(command)
-    return commands, position
+    return Parsed(base=base, commands=commands, end=position)
 
 
 def is_torn(content: bytes, at: int) -> bool:

@@ -50,7 +50,7 @@ from typing import Any, Final
 
 import msgpack
 
-from outlast.cluster.replication.log import NeedsNewer
+from outlast.cluster.replication.log import CannotStart, NeedsNewer
 
 from ..levels import ENTRY_LEVELS, HISTORY, LASTING_KEYS, NEWEST, OLDEST, level_of
 from ..protocol.entries import (
@@ -95,11 +95,13 @@ from .outcomes_by_key import is_request, pieces_of
 from .record_codec import Newer
 from .snapshot_format import (
     Bounds,
+    OtherCluster,
     head_piece,
     needs_newer,
     participants_of,
     read_head,
     refuse_strange_participants,
+    renamed,
     restore_rows,
     row_pieces,
     works_at,
@@ -126,6 +128,7 @@ class Ledger(LedgerState):
         self.understands = understands
         self._expected: int | None = None
         """While decoding a snapshot, the number of transactions that it announced; None before its first piece."""
+        self._reported_other_cluster = False
 
     # -------------------------------------------------------------------------------------------- applying
 
@@ -207,6 +210,7 @@ class Ledger(LedgerState):
         gid = self.own_gid(entry.gid)
         protocol = PROTOCOLS.get(entry.protocol)
         if gid is None or protocol is None:
+            self._report_other_cluster(entry.gid)
             return Applied(entry=entry, verdict=Verdict.MALFORMED)
         if header.epoch != self.epoch or gid.epoch != header.epoch:
             return Applied(entry=entry, verdict=Verdict.FENCED)
@@ -235,6 +239,20 @@ class Ledger(LedgerState):
             self.keys[key] = number
         self.store(number, txn)
         return Applied(entry=entry, verdict=_APPLIED, txn=txn)
+
+    def _report_other_cluster(self, text: str) -> None:
+        """Log once that a transaction began under another cluster name.
+
+        Stopping would lock out a cluster that was renamed long ago, and has run since.
+        """
+        gid = Gid.parse(text)
+        if gid is not None and gid.cluster != self.cluster and not self._reported_other_cluster:
+            self._reported_other_cluster = True
+            _log.error(
+                "ignoring %s and all other transactions of its cluster, even unfinished ones: %s",
+                gid,
+                renamed(gid.cluster, self.cluster),
+            )
 
     def _advance(self, header: Header, entry: TransactionEntry) -> Applied:
         number = Gid.number_in(self.cluster, entry.gid)
@@ -369,7 +387,8 @@ class Ledger(LedgerState):
     def restore(self, pieces: Iterable[bytes]) -> Callable[[], object]:
         """Decode a snapshot, and return a function that installs it.
 
-        Raises `Malformed`, or `NeedsNewer` if a newer version wrote the snapshot. The state is then unchanged.
+        Raises `Malformed`, `NeedsNewer` if a newer version wrote the snapshot, or `CannotStart` if the cluster had
+        another name. The state is then unchanged.
         """
         made = Ledger(self.cluster, understands=self.understands)
         try:
@@ -377,6 +396,8 @@ class Ledger(LedgerState):
                 made.feed(piece)
         except Newer as error:
             raise NeedsNewer(needs_newer(f"the snapshot holds {error}", self.understands)) from error
+        except OtherCluster as error:
+            raise CannotStart(f"{renamed(error.cluster, self.cluster)}. Nothing was changed") from error
         if not made.is_whole:
             raise Malformed("invalid snapshot: transactions are missing, or there are too many")
 
@@ -414,8 +435,10 @@ class Ledger(LedgerState):
         try:
             if self._expected is None:
                 self.level, (cluster, epoch, leader, floor, participants, count) = read_head(piece, self.understands)
+                if not isinstance(cluster, str):
+                    raise Malformed("the cluster's name is not a string")
                 if cluster != self.cluster:
-                    raise Malformed("the data belongs to another cluster")
+                    raise OtherCluster(cluster)
                 if not all(type(number) is int for number in (epoch, floor, count)):
                     raise Malformed("the epoch, floor or transaction count is not an integer")
                 if foreign and not (0 <= epoch <= EPOCH_MAX and -1 <= floor <= last_of(epoch) and count >= 0):

@@ -77,6 +77,14 @@ def row_pieces(chunks: list[Any], unfinished: dict[int, Transaction], most: int 
 # ------------------------------------------------------------------------------------------------ reading
 
 
+class OtherCluster(Malformed):
+    """The state belongs to a cluster with another name."""
+
+    def __init__(self, cluster: str) -> None:
+        super().__init__("the data belongs to another cluster")
+        self.cluster = cluster
+
+
 def read_head(piece: bytes, understands: int) -> tuple[int, list[Any]]:
     """Return the level and the rest of the first piece. Raises `Malformed`, `NeedsNewer`, or a decoding error."""
     version, *head = msgpack.unpackb(piece)
@@ -215,6 +223,14 @@ def _refuse_strange_json(text: bytes) -> None:
     if nested_too_deeply(text):
         raise Malformed(f"JSON that is nested more than {MAX_NESTING} deep")
     json_value(text)
+
+
+def renamed(stored: str, configured: str) -> str:
+    """The error message of a node whose data was written under another cluster name."""
+    return (
+        f"this node's data belongs to the cluster {stored!r:.40}, but its configuration says {configured!r}. A cluster "
+        "cannot be renamed. Correct the setting `cluster`, or start a new cluster on empty data directories"
+    )
 
 
 def works_at(level: int, understands: int) -> str:

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outlast.cluster.replication.log import NeedsNewer
+from outlast.cluster.replication.log import CannotStart
 from outlast.coordinator.config import valid_url
 from outlast.coordinator.ledger.backup_file import CopyBroken, CopyReader, chained, cut
 from outlast.coordinator.ledger.commands import encode_command
@@ -69,7 +69,7 @@ def restores(pieces: list[bytes], restore: Restore = _restored) -> None:
     held = content(ledger)
     try:
         restore(ledger, pieces)
-    except (Malformed, NeedsNewer) as error:
+    except (Malformed, CannotStart) as error:
         assert len(str(error)) < 1000
         assert content(ledger) == held
         return

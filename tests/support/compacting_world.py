@@ -14,9 +14,10 @@ COMPACT_BYTES = 24 * 1024
 class CompactingWorld(ShopWorld):
     """A shop whose nodes compact their logs all the time."""
 
-    def __init__(self, folder: Path, *, seed: int, **named: Any) -> None:
+    def __init__(self, folder: Path, *, seed: int, nodes: int = 3, **named: Any) -> None:
         super().__init__(folder, seed=seed, **named)
-        self.cluster = LocalCluster(folder / "c", settings=UNHURRIED | {"limits": {"compact_log_bytes": COMPACT_BYTES}})
+        settings = UNHURRIED | {"limits": {"compact_log_bytes": COMPACT_BYTES}}
+        self.cluster = LocalCluster(folder / "c", nodes=nodes, settings=settings)
 
     def data(self, node: str) -> Path:
         """The folder of a node's log."""

@@ -24,7 +24,7 @@ import struct
 import threading
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
@@ -56,6 +56,9 @@ _KEPT: Final = 2
 
 NOTHING_COMMAND: Final = b"\1"
 """The no-op command that represents the last entry of a received snapshot in the log."""
+
+Restore = Callable[[Iterable[bytes]], Callable[[], object]]
+"""`StateMachine.restore`."""
 
 
 class SnapshotBroken(Exception):
@@ -265,44 +268,79 @@ def _tail(joined: Mapping[str, Incarnation]) -> bytes:
     return content + _TAIL.pack(len(content), zlib.crc32(content), _TAIL_MAGIC)
 
 
+@dataclass(slots=True, kw_only=True)
+class Search:
+    """The result of `newest_readable`."""
+
+    found: tuple[Snapshot, Callable[[], object]] | None = None
+    """The snapshot, and the function that installs its state."""
+    unreadable: list[int] = field(default_factory=list)
+    """The indices of newer snapshots that could not be read."""
+    problems: list[str] = field(default_factory=list)
+
+    @property
+    def index(self) -> int:
+        """The index of the last entry that the snapshot includes; 0 if none was found."""
+        return 0 if self.found is None else self.found[0].index
+
+    @property
+    def why_none(self) -> str:
+        """Why no snapshot was found, for messages."""
+        return "; ".join(self.problems) or "there is none"
+
+
+def newest_readable(snapshots: Snapshots, first_index: int, restore: Restore) -> Search:
+    """Decode the newest readable snapshot that ends at `first_index` or later. Changes no file.
+
+    Raises `CannotStart` or OSError if the fault lies with the software, the configuration or the file's permissions.
+    """
+    search = Search()
+    for index in snapshots.indices():
+        if index < first_index:
+            search.problems.append(f"the log begins after entry {index}")
+            continue
+        try:
+            snapshot, pieces = snapshots.read(index)
+            search.found = snapshot, restore(pieces)
+        except NeedsNewer as error:
+            raise NeedsNewer(f"{snapshots.where(index)}: {error}") from error
+        except (CannotStart, PermissionError):
+            raise  # the snapshot is intact
+        except Exception as error:  # noqa: BLE001 - whatever the cause, an older snapshot may still be usable
+            _log.error("a snapshot cannot be used: %s", error)
+            search.problems.append(str(error))
+            search.unreadable.append(index)
+        else:
+            break
+    return search
+
+
 def recover(
-    snapshots: Snapshots, journal: RaftJournal, restore: Callable[[Iterable[bytes]], Callable[[], object]]
+    snapshots: Snapshots, journal: RaftJournal, restore: Restore
 ) -> tuple[Snapshot, Callable[[], object]] | None:
     """At startup: return the newest readable snapshot, and the result of calling `restore` on its pieces.
 
     Returns None if the node starts from an empty state. Otherwise the journal holds the snapshot's last entry
-    afterwards. Raises `SnapshotsLost`.
+    afterwards. Raises `CannotStart` or OSError.
     """
-    problems = []
-    for index in snapshots.indices():
-        if index < journal.first_index:
-            problems.append(f"the log begins after entry {index}")
-            continue
-        try:
-            snapshot, pieces = snapshots.read(index)
-            put = restore(pieces)
-        except NeedsNewer as error:
-            # The snapshot is intact, and a newer version can read it.
-            raise NeedsNewer(f"{snapshots.where(index)}: {error}") from error
-        except Exception as error:  # noqa: BLE001 - whatever the cause, an older snapshot may still be usable
-            _log.error("a snapshot cannot be used: %s", error)
-            problems.append(str(error))
-            snapshots.set_aside(index)
-            continue
-        if journal.is_new:
-            raise SnapshotsLost(f"there is a snapshot in {journal.disk.where()} but no log: {_WAY_BACK}")
-        if journal.term_at(index) != snapshot.term:
-            # The log ends earlier, or conflicts. The snapshot wins, because it holds only committed entries.
-            last: Entry = (NOTHING_COMMAND, index, snapshot.term)
-            journal.reset([last])
-        return snapshot, put
-    if journal.first_index > 1:
-        why = "; ".join(problems) or "there is none"
+    search = newest_readable(snapshots, journal.first_index, restore)
+    if search.found is None and journal.first_index > 1:
         raise SnapshotsLost(
             f"the log in {journal.disk.where()} begins with entry {journal.first_index}, and no snapshot of the "
-            f"earlier entries can be read ({why}): {_WAY_BACK}"
+            f"earlier entries can be read ({search.why_none}): {_WAY_BACK}"
         )
-    return None
+    if search.found is not None and journal.is_new:
+        raise SnapshotsLost(f"there is a snapshot in {journal.disk.where()} but no log: {_WAY_BACK}")
+    # A refused start must leave the snapshots in place, because the cause of a failed read may be temporary.
+    for index in search.unreadable:
+        snapshots.set_aside(index)
+    if search.found is not None:
+        snapshot, _put = search.found
+        if journal.term_at(snapshot.index) != snapshot.term:
+            # The log ends earlier, or conflicts. The snapshot wins, because it holds only committed entries.
+            last: Entry = (NOTHING_COMMAND, snapshot.index, snapshot.term)
+            journal.reset([last])
+    return search.found
 
 
 _WAY_BACK: Final = f"entries that this node has acknowledged may be lost. Move the directory away, {REJOIN}"

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from outlast.cluster.local.process import ProcessTrouble
+from outlast.cluster.replication.solo_file import parse
 from tests.support.compacting_world import CompactingWorld
 from tests.support.shop_world import ShopWorld
 from tests.support.stalls import despite_stalls
@@ -47,6 +48,18 @@ async def test_all_nodes_are_killed_at_once_while_they_compact(tmp_path: Path) -
                 for node in world.cluster.nodes:
                     await world.cluster.start_node(node)
                 await world.told(50)
+        await world.verify()
+
+
+async def test_a_single_node_is_killed_while_it_compacts(tmp_path: Path) -> None:
+    async with CompactingWorld(tmp_path, seed=37, nodes=1) as world:
+        log = world.data("n1") / "commands.log"
+        async with world.load():
+            await eventually(lambda: parse(log.read_bytes()).base > 0, "n1 has trimmed its log")
+            await world.compacts("n1")
+            await world.cluster.kill("n1")
+            await world.cluster.start_node("n1")
+            await world.told(20)
         await world.verify()
 
 

@@ -8,9 +8,10 @@ import pytest
 
 from outlast.cluster.replication.log import ProposalUnknown, ReplicatedLog
 from outlast.coordinator.__main__ import make_log
-from outlast.coordinator.config import ConfigError, Limits, NodeConfig, Timing
+from outlast.coordinator.config import Compatibility, ConfigError, Limits, NodeConfig, Timing
 from outlast.coordinator.tls import Tls
 from tests.support.nodes import configs
+from tests.support.recorder import Recorder
 from tests.unit.cluster.replication.worlds import World, until
 
 
@@ -79,3 +80,17 @@ def test_single_node_only_settings_are_refused_by_name(more: dict[str, object], 
     with pytest.raises(ConfigError, match=says):
         made(several(**more), tmp_path)
     assert made(replace(configs()[0], **more), tmp_path) == "n1"
+
+
+@pytest.mark.parametrize(("compatibility", "snapshots"), [(Compatibility(), 1), (Compatibility(highest_level=9), 0)])
+async def test_a_single_node_compacts_its_log_unless_a_downgrade_must_stay_possible(
+    compatibility: Compatibility, snapshots: int, tmp_path: Path
+) -> None:
+    config = replace(configs()[0], data=tmp_path, limits=Limits(compact_log_bytes=1000), compatibility=compatibility)
+    log = make_log(config, lambda _: None, Tls.load(config), rejoin=False)
+    try:
+        await log.start(Recorder(), lambda _now: None)
+        await log.propose(bytes(1000))
+    finally:
+        await log.stop()
+    assert len(list((tmp_path / "log").glob("*.snapshot"))) == snapshots

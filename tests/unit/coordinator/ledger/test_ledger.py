@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from outlast.cluster.replication.log import NeedsNewer
+from outlast.cluster.replication.log import CannotStart, NeedsNewer
 from outlast.coordinator.config import Limits
 from outlast.coordinator.http.parsing.requests import new_transaction
 from outlast.coordinator.http.routes.submission import Submission
@@ -579,7 +579,7 @@ def test_pieces_are_bounded_in_bytes_whatever_is_in_them(bench):
             [[*version, *head], *rest]
             for version in ([1], [STATE_VERSION, NEWEST])
             for head, *rest in (
-                [["other", 0, None, -1, [], 0]],
+                [[7, 0, None, -1, [], 0]],
                 [["m", "0", None, -1, [], 0]],
                 [["m", 0, None, None, [], 0]],
                 [["m", 0, None, -1, 1, 0]],
@@ -603,6 +603,17 @@ def test_an_invalid_snapshot_is_refused_before_anything_changes(bench, plain):
     with pytest.raises(Malformed):
         bench.ledger.restore([msgpack.packb(piece) for piece in plain])
     assert everything(bench.ledger) == before
+
+
+def test_a_snapshot_of_a_renamed_cluster_is_refused_with_both_names(bench):
+    with pytest.raises(CannotStart, match="belongs to the cluster 'm', but its configuration says 'other'"):
+        Ledger("other").restore(bench.ledger.snapshot()())
+
+
+def test_transactions_logged_under_another_cluster_name_are_reported_once(caplog):
+    begun = [Begun(gid=f"m-1-{number}", protocol="2pc", branches=(), timeout_ms=1000) for number in (1, 2)]
+    Ledger("other").apply(encode_command(Header(epoch=1, at=0), [TookOver(node="n1"), *begun]))
+    assert caplog.text.count("belongs to the cluster 'm', but its configuration says 'other'") == 1
 
 
 # ------------------------------------------------------------------------------------------------ any commands at all
@@ -897,6 +908,6 @@ def test_a_reported_outcome_never_changes(log):
 def test_restore_raises_only_its_documented_errors(state):
     ledger = prepared_ledger()
     before = everything(ledger)
-    with pytest.raises((Malformed, NeedsNewer)):
+    with pytest.raises((Malformed, CannotStart)):
         ledger.restore([state])
     assert everything(ledger) == before

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 import pytest
 
 from outlast.cluster.lab.virtual.disk import SimulatedDisk
-from outlast.cluster.replication.log import NeedsNewer
+from outlast.cluster.replication.log import CannotStart, NeedsNewer
 from outlast.cluster.replication.raft.raft_journal import RaftJournal
 from outlast.cluster.replication.raft.snapshot import Snapshot, SnapshotBroken, Snapshots, SnapshotsLost, recover
 from outlast.cluster.replication.storage.segments import SyncFailed
@@ -214,6 +214,34 @@ def test_a_snapshot_of_a_newer_version_is_kept_and_no_older_one_is_tried(
     with pytest.raises(NeedsNewer, match=r"0000000000000009\.snapshot: install what reads b'nine'"):
         recover(snapshots, journal, newer)
     assert snapshots.indices() == [9, 5], "for who can read them"
+
+
+@pytest.mark.parametrize(
+    ("fault", "refusal"),
+    [
+        (CannotStart("the cluster has another name"), CannotStart),
+        (PermissionError(errno.EACCES, "Permission denied"), PermissionError),
+        (OSError(errno.EIO, "Input/output error"), SnapshotsLost),
+        (MemoryError(), SnapshotsLost),
+    ],
+    ids=["configuration", "permissions", "disk", "memory"],
+)
+def test_a_node_starts_once_the_cause_of_a_refused_start_is_removed(
+    snapshots: Snapshots, disk: SimulatedDisk, fault: Exception, refusal: type[Exception]
+) -> None:
+    journal = log_of(disk, 12)
+    snapshots.write(5, 1, [b"five"], {})
+    snapshots.write(9, 1, [b"nine"], {})
+    journal.move_base(5)
+
+    def failing(_pieces: Iterable[bytes]) -> Callable[[], object]:
+        raise fault
+
+    with pytest.raises(refusal) as raised:
+        recover(snapshots, journal, failing)
+    assert raised.type is refusal
+    assert snapshots.indices() == [9, 5]
+    assert recover(snapshots, journal, restored([])) is not None
 
 
 def test_a_log_that_ends_before_the_snapshot_begins_anew_with_it(snapshots: Snapshots, disk: SimulatedDisk) -> None:
