@@ -31,7 +31,7 @@ def place_order(request):
     try:
         return place(**form.cleaned_data)
     except TransactionAborted as error:
-        if error.tries_left:  # not all five attempts were made, so a repeated request may still place the order
+        if error.tries_left:  # submit ran out of time while retrying, so the abort is not final
             return JsonResponse({"error": "busy: repeat the request"}, status=503)
         return JsonResponse({"error": error.reason}, status=409)
     except OutcomeUnknown:
