@@ -35,6 +35,15 @@ def source_of(pool: Any, **options: Any) -> Any:
     )
 
 
+def watch_transaction(transaction: object) -> Any:
+    """Start a `TransactionWatch`, which notices a missing `await` on a function that would have enlisted a branch."""
+    from outlast.participants.calls.enlisted_statements import TransactionWatch
+
+    watch = TransactionWatch()
+    watch.start(None, transaction)
+    return watch
+
+
 def sync_work_on(source: Any, schema: str, isolation: str | None = None) -> Any:
     """Create a branch on a synchronous connection. Raises TypeError if the connection is not supported."""
     drivers = {kind.__module__.partition(".")[0] for kind in type(source).__mro__}

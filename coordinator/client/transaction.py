@@ -38,7 +38,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self, TypeVar, runtime_checkable
 
 from ..protocol.transaction import State
-from .adapters import source_of
+from .adapters import source_of, watch_transaction
 from .errors import (
     ClientError,
     Conflict,
@@ -155,6 +155,8 @@ class ApplicationTransaction:
         self._branches: dict[str, OpenBranch | None] = {}
         """The branches by name. The value is None while a branch is being opened."""
         self._unentered = UnenteredBlocks("async with")
+        self._watch: Any = None
+        """Notices a missing `await` on a function that takes this transaction, once the block is entered."""
         self._in_use: set[str] = set()
         """The branches whose `enlist` blocks are currently open."""
         self._interrupted: dict[str, Any] = {}
@@ -220,12 +222,14 @@ class ApplicationTransaction:
             raise self._found
         self._deadline = asyncio.timeout_at(self._expires_s)
         await self._deadline.__aenter__()
+        self._watch = watch_transaction(self)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._left = True
+        self._watch.stop()
         try:
             await self._end(kind, error, trace)
         finally:
@@ -277,7 +281,7 @@ class ApplicationTransaction:
         if self._in_use:
             await _finish(self._give_up())
             raise self._left_early
-        if (mistake := self._unentered.mistake()) is not None:
+        if (mistake := self._unentered.mistake() or self._watch.mistake(has_branches=bool(self._branches))) is not None:
             await _finish(self._give_up())
             raise mistake
         if self._failure is not None:

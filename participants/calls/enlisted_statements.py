@@ -1,15 +1,17 @@
 """Notices a missing `await` on a connection or session that an application has enlisted.
 
-As in an operation, only a dropped coroutine that holds the connection counts. Other coroutines are ignored.
+As in an operation, only a dropped coroutine that holds the connection counts, or one that would have enlisted a branch.
+Other coroutines are ignored.
 """
 
 import gc
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
+from types import CodeType
 from typing import Any, Final
 
 from .dropped import on_dropped_coroutine
-from .references import leads_to
+from .references import holds, leads_to
 
 _watches: Final[ContextVar[tuple["StatementWatch", ...]]] = ContextVar("outlast_statement_watches", default=())
 
@@ -64,7 +66,43 @@ class StatementWatch:
     def require_awaited(self) -> None:
         """Raises RuntimeError if work in the branch was lost."""
         if self._mistake is not None:
-            raise RuntimeError(f"{self._mistake}, and the transaction is aborted: await it")
+            raise _not_awaited(self._mistake)
+
+
+class TransactionWatch(StatementWatch):
+    """Watches for dropped coroutines that hold the transaction itself, as after `save_order(tx)` without `await`.
+
+    Such a coroutine may only want the gid. So it counts if its own code calls `enlist`, or if nothing was enlisted.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._suspicion: str | None = None
+
+    def notice(self, coroutine: Coroutine[Any, Any, Any]) -> bool:
+        """Records a mistake and returns True if the dropped `coroutine` would have enlisted a branch."""
+        if not self.is_running or not holds(coroutine, self._connections):
+            return False
+        code: CodeType = coroutine.cr_code  # type: ignore[attr-defined]  # only native coroutines are reported
+        mistake = f"{code.co_qualname}() was called without await, so it did not run"
+        if _calls_enlist(code):
+            self.fail(mistake)
+            return True
+        self._suspicion = self._suspicion or mistake
+        return False
+
+    def mistake(self, *, has_branches: bool) -> RuntimeError | None:
+        """The error to raise instead of committing, if any."""
+        mistake = self._mistake or (None if has_branches else self._suspicion)
+        return None if mistake is None else _not_awaited(mistake)
+
+
+def _calls_enlist(code: CodeType) -> bool:
+    return "enlist" in code.co_names or any(_calls_enlist(each) for each in code.co_consts if type(each) is CodeType)
+
+
+def _not_awaited(mistake: str) -> RuntimeError:
+    return RuntimeError(f"{mistake}, and the transaction is aborted: await it")
 
 
 def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:

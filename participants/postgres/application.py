@@ -5,7 +5,8 @@
 
 These statements run on the application's connection:
 
-    BEGIN; <timeouts for the deadline>; <its own work>; <the marker>; PREPARE TRANSACTION '<the branch's name>'
+    BEGIN DEFERRABLE; <timeouts for the deadline>; <its own work>
+    <check that it is still that transaction>; <the marker>; PREPARE TRANSACTION '<the branch's name>'
 
 The marker (see `names`) is the last change, so an abort of the branch does not wait for the application's locks. After
 an abort the marker's insert fails, and the work is rolled back with it.
@@ -29,6 +30,17 @@ from .names import marker_statement, transaction_name
 Isolation = Literal["read_committed", "repeatable_read", "serializable"]
 
 _TIMEOUTS_VALID_S: Final = 1.0
+
+_ENDED: Final = "the transaction was ended within its block"
+
+_REQUIRE_SAME_TRANSACTION: Final = (
+    f"SELECT (CASE current_setting('transaction_deferrable') WHEN 'off' THEN '{_ENDED}' END)::int"
+)
+"""Fails, quoting `_ENDED`, if the application has run COMMIT or ROLLBACK and then BEGIN.
+
+DEFERRABLE identifies the branch's transaction. It has no effect on a transaction that writes. Unlike a query, it takes
+no snapshot, and unlike a variable, it survives `RESET ALL`. A transaction started by `AND CHAIN` inherits it, though.
+"""
 
 _pool_timeouts: Final[dict[int, tuple[float, Any, Sequence[int | None]]]] = {}
 """By the id of a pool: until when its timeouts are valid, the pool, which keeps its id in use, and the timeouts."""
@@ -71,7 +83,7 @@ class Postgres:
             timeouts_ms = await _timeouts_ms(connection, pool)
             level = f" ISOLATION LEVEL {self._isolation.replace('_', ' ')}" if self._isolation else ""
             limits = [] if left_s is None else limit_statements(timeouts_ms, left_s())
-            await connection.execute("; ".join([f"BEGIN{level}", *limits, *also]))
+            await connection.execute("; ".join([f"BEGIN{level} DEFERRABLE", *limits, *also]))
             # `transaction.start()` can only send BEGIN by itself. This is the state that it would leave behind.
             _unwrapped(connection)._top_xact = transaction  # noqa: SLF001
             transaction._state = TransactionState.STARTED  # noqa: SLF001
@@ -80,7 +92,7 @@ class Postgres:
             if pool is not None:
                 await pool.release(connection)
             raise
-        statement = f"{marker}; PREPARE TRANSACTION '{transaction_name(gid, branch)}'"
+        statement = f"{_REQUIRE_SAME_TRANSACTION}; {marker}; PREPARE TRANSACTION '{transaction_name(gid, branch)}'"
         return PostgresWork(connection, transaction, pool, statement, timeouts_ms if left_s is None else None)
 
 
@@ -115,6 +127,14 @@ async def _read_timeouts_ms(connection: Any) -> Sequence[int | None]:
     # Unnamed, because a pooler may run the next transaction on another server connection.
     query = await connection.prepare(TIMEOUTS_QUERY, name="", record_class=asyncpg.Record)
     return tuple(await query.fetchrow())
+
+
+def _ended_early() -> Exception:
+    error: Exception = asyncpg.InterfaceError(
+        "the branch's transaction was ended within its block, so its work cannot be prepared. Use savepoints instead "
+        "of COMMIT and ROLLBACK; work that a COMMIT has committed stays committed"
+    )
+    return error
 
 
 class PostgresWork(Enlisted):
@@ -153,12 +173,12 @@ class PostgresWork(Enlisted):
         """Inserts the marker and prepares the transaction. Raises asyncpg's errors."""
         self._watch.require_awaited()
         if not self.connection.is_in_transaction():
-            raise asyncpg.InterfaceError(
-                "the branch's transaction was ended within its block, so its work cannot be prepared"
-            )
+            raise _ended_early()
         try:
             await self.connection.execute(self._statement)
-        except asyncpg.PostgresError:
+        except asyncpg.PostgresError as error:
+            if _ENDED in str(error):
+                raise _ended_early() from None
             raise  # the server has rolled the transaction back
         except BaseException:
             # The outcome is not known here. The server must not go on with the work when no client waits for it.

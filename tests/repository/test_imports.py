@@ -90,6 +90,7 @@ PICKLES = frozenset({"pickle", "_pickle", "cPickle", "dill", "cloudpickle", "she
 ADAPTERS = {
     "coordinator.client.adapters": frozenset(
         {
+            "participants.calls.enlisted_statements",
             "participants.mariadb.application",
             "participants.mariadb.sync_application",
             "participants.postgres.application",

@@ -60,7 +60,12 @@ class TestPostgres(ApplicationContract):
 
     @pytest.mark.parametrize(
         ("statement", "kind"),
-        [("SELECT 1 / 0", asyncpg.InFailedSQLTransactionError), ("COMMIT", asyncpg.InterfaceError)],
+        [
+            ("SELECT 1 / 0", asyncpg.InFailedSQLTransactionError),
+            ("COMMIT", asyncpg.InterfaceError),
+            ("COMMIT; BEGIN", asyncpg.InterfaceError),
+            ("ROLLBACK; BEGIN", asyncpg.InterfaceError),
+        ],
     )
     async def test_a_transaction_that_failed_or_was_ended_is_not_prepared(
         self, bank: Bank, client: Client, statement: str, kind: type[Exception]
@@ -75,6 +80,13 @@ class TestPostgres(ApplicationContract):
             async with pool.acquire() as connection:
                 assert await connection.fetchval("SELECT 1") == 1
         await bank.over()
+
+    async def test_a_branch_may_change_and_reset_its_settings(self, bank: Bank, client: Client) -> None:
+        async with bank.pool() as pool, client.transaction(wait="ended") as tx, tx.enlist("bank", pool) as connection:
+            await connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SET application_name TO audit")
+            await bank.take(connection, "ann", 10)
+            await connection.execute("RESET ALL")
+        assert await bank.balance("ann") == 90
 
     async def test_a_connection_in_a_transaction_is_refused(self, bank: Bank, client: Client) -> None:
         async with bank.pool() as pool, pool.acquire() as connection, connection.transaction():

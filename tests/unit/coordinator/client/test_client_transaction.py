@@ -503,6 +503,31 @@ async def test_a_task_that_enlists_but_is_not_awaited_aborts(client: Client, has
     assert tx.result.aborted
 
 
+async def save_stock(tx: ApplicationTransaction) -> None:
+    async with tx.enlist("stock", Source()):
+        pass
+
+
+async def test_a_missing_await_on_a_function_that_enlists_aborts(client: Client) -> None:
+    orders = Source()
+    with pytest.raises(RuntimeError, match=r"save_stock\(\) was called without await"):
+        async with client.transaction() as tx, tx.enlist("orders", orders):
+            save_stock(tx)
+    assert tx.result.aborted
+    assert orders.done == ["begin", "close"]
+
+
+async def test_a_missing_await_that_leaves_the_transaction_empty_aborts(client: Client) -> None:
+    async def place_order(tx: ApplicationTransaction) -> None:
+        await save_stock(tx)
+
+    with pytest.raises(RuntimeError, match=r"place_order\(\) was called without await"):
+        async with client.transaction() as tx:
+            with pytest.warns(RuntimeWarning, match="never awaited"):
+                place_order(tx)
+    assert tx.result.aborted
+
+
 async def test_a_key_finds_the_transaction_again(client: Client) -> None:
     async with client.transaction(key="once", timeout_s=5) as tx:
         pass
