@@ -149,8 +149,10 @@ async def test_a_signal_handler_can_close_the_client_during_a_call(client, monke
     assert alive() == []
 
 
-def test_an_exception_from_a_signal_handler_never_hangs_the_loop():
+def test_an_exception_from_a_signal_handler_never_hangs_the_loop(request):
     """Raises KeyboardInterrupt at each point in turn at which the waiting thread enters or leaves a function."""
+    gc.disable()  # a finalizer must not receive the exception
+    request.addfinalizer(gc.enable)
     beside = LoopBeside()
 
     def interrupt(_frame, event, _argument):
