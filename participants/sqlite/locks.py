@@ -12,10 +12,15 @@ There are four modes, like PostgreSQL's row locks, so that an order can refer to
     exclusive   the row is inserted or deleted, or its key changes
 
 A lock covers a key (see `schema.py`), even one that no row has. That prevents two branches from inserting the same row.
+
+A branch also has one row for each table that it changes, with the table's column names as the key. A changeset
+identifies columns only by position, so the commit needs these names to notice a migration that has moved columns.
 """
 
+import json
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
+from functools import cache
 from typing import Final, NamedTuple, cast
 
 import apsw
@@ -53,6 +58,9 @@ _EXCLUDES: Final[Mapping[Mode, frozenset[Mode]]] = {
 }
 _MODES: Final = {mode.name.lower(): mode for mode in Mode}
 
+
+_COLUMNS: Final = "outlast_columns"
+"""The `tbl` of the rows with column names. No table has this name, so the rows lock nothing."""
 
 _LOOKED_AT: Final = 1000
 """How many locks on one table `oldest_holder` examines."""
@@ -154,6 +162,11 @@ def _told(row: _Row, columns: Sequence[int]) -> list[Value]:
     return values
 
 
+@cache
+def _column_list(columns: tuple[str, ...]) -> str:
+    return json.dumps(columns)
+
+
 class Locks:
     """The lock table of one open database. Every method may raise `apsw.Error`."""
 
@@ -178,12 +191,17 @@ class Locks:
             return oldest, oldest == newest and count < _LOOKED_AT
         return None, False
 
-    def take(self, wanted: WantedLocks, holder: int) -> None:
-        """Stores the locks of a branch. The caller must have checked them for conflicts."""
-        self._db.executemany(
-            "INSERT INTO outlast_lock VALUES (?, ?, ?, ?, ?)",
-            [(*lock, holder, mode.name.lower()) for lock, mode in wanted.modes.items()],
-        )
+    def take(self, wanted: WantedLocks, holder: int, tables: Mapping[str, Table]) -> None:
+        """Stores a branch's locks, and the columns of the tables it changes. The caller has checked for conflicts."""
+        rows = [(*lock, holder, mode.name.lower()) for lock, mode in wanted.modes.items()]
+        changed = {lock.table for lock, mode in wanted.modes.items() if mode >= Mode.UPDATE}
+        rows += [(_COLUMNS, name, _column_list(tables[name.lower()].columns), holder, "key_share") for name in changed]
+        self._db.executemany("INSERT INTO outlast_lock VALUES (?, ?, ?, ?, ?)", rows)
+
+    def prepared_columns(self, holder: int) -> dict[str, list[str]]:
+        """Returns the columns that each changed table had when a branch was prepared. Older versions stored none."""
+        rows = self._db.execute("SELECT idx, key FROM outlast_lock WHERE tbl = ? AND holder = ?", (_COLUMNS, holder))
+        return {str(table): json.loads(columns) for table, columns in rows}
 
     def release(self, holder: int) -> None:
         """Drops all locks of a branch that ended."""

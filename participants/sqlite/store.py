@@ -150,8 +150,8 @@ class Store:
             self._alone = {BranchId(each.gid, each.branch) for each in self.records.in_doubt()}
             """Prepared branches whose changes must be applied separately.
 
-            These are the branches that had a trial before their vote, and those found at startup, for which that is
-            unknown.
+            These are the branches that had a trial before their vote, those found at startup, for which that is
+            unknown, and those that were prepared before the schema changed.
             """
         except BaseException:
             self.close()
@@ -229,6 +229,7 @@ class Store:
             if version != self._schema_version:
                 self._schema_version = None
                 self._read_schema()
+                self._alone.update(BranchId(each.gid, each.branch) for each in self.records.in_doubt())
                 version = self._db.pragma("schema_version")
             answers = self._answers(batch, messages, refused)
             self._prune(batch, 2 * len(messages) + self._settings.pruned_per_batch)
@@ -394,7 +395,7 @@ class Store:
                     batch.prepared += 1
                     if effects.alone:
                         batch.tried.append(turn.key)
-                    self._locks.take(effects.locks, holder)
+                    self._locks.take(effects.locks, holder, self._worker.tables)
         elif after != record.branch:
             if record.branch.state is State.PREPARED:
                 batch.prepared -= 1
@@ -418,7 +419,8 @@ class Store:
         applied separately if its order may matter. If the combined attempt fails, all are applied separately to find
         the culprit. Raises `TransactionLost`.
         """
-        redos = {turn.key: turn.record.redo for turn in turns if turn.record is not None and turn.record.redo}
+        records = {turn.key: turn.record for turn in turns if turn.record is not None}
+        redos = {key: record.redo for key, record in records.items() if record.redo}
         if not redos:
             return set()
         failed: dict[BranchId, str] = {}
@@ -431,7 +433,7 @@ class Store:
             for key, redo in redos.items():
                 if done and key not in self._alone:
                     continue
-                why = refused[key].reason if key in refused else self._replay_alone(key, redo)
+                why = refused[key].reason if key in refused else self._replay_alone(key, records[key].id, redo)
                 if why is not None:
                     failed[key] = why
         for key, why in failed.items():
@@ -444,7 +446,28 @@ class Store:
             )
         return set(failed)
 
-    def _replay_alone(self, key: BranchId, redo: bytes) -> str | None:
+    def _moved_columns(self, key: BranchId, holder: int) -> str | None:
+        """Describes the migration that would send a branch's values to the wrong columns, if there has been one."""
+        for table, before in self._locks.prepared_columns(holder).items():
+            columns = [str(name) for (name,) in self._db.execute("SELECT name FROM pragma_table_info(?)", (table,))]
+            replaced = [was for was, name in zip(before, columns, strict=False) if was != name]
+            if len(columns) < len(before) or not set(replaced).isdisjoint(columns):
+                return f"table {table} was altered or dropped; restore its columns in this order: {', '.join(before)}"
+            if replaced:
+                # A renamed column cannot be told from one that was dropped and then followed by a new one.
+                _log.error(
+                    "ALARM: table %s has lost the columns %s since branch %s of %s was prepared. The commit assumes "
+                    "that they were renamed. If they were dropped, check the columns that have taken their positions",
+                    table,
+                    ", ".join(replaced),
+                    key.branch,
+                    key.gid,
+                )
+        return None
+
+    def _replay_alone(self, key: BranchId, holder: int, redo: bytes) -> str | None:
+        if (why := self._moved_columns(key, holder)) is not None:
+            return why
         why = replay(self._db, [redo])
         if why is not None and self._db.in_transaction:
             # Older versions stored such changes uncorrected.

@@ -767,6 +767,38 @@ async def test_a_table_that_is_gone_is_not_acked(bench, caplog):
     assert "ALARM" in caplog.text
 
 
+async def prepare_payment(bench):
+    bench.other.execute("CREATE TABLE payment(id INTEGER PRIMARY KEY NOT NULL, fee, cents)")
+    return await bench.prepare(SPEND, "INSERT INTO payment VALUES (17, 3, 500)")
+
+
+def rebuild_payments(bench, columns):
+    bench.other.execute(f"DROP TABLE payment; CREATE TABLE payment(id INTEGER PRIMARY KEY NOT NULL, {columns})")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_commit_waits_while_a_migration_has_moved_its_columns(bench, caplog, restarts):
+    vote = await prepare_payment(bench)
+    rebuild_payments(bench, "cents, tip")
+    if restarts:
+        await bench.stop()
+        await bench.start()
+    assert isinstance(await bench.commit(vote.gid), Contradicted)
+    assert "restore its columns in this order: id, fee, cents" in caplog.text
+    assert (bench.rows("SELECT * FROM payment"), bench.balance("ann")) == ([], 100)
+    rebuild_payments(bench, "fee, cents, tip")
+    assert isinstance(await bench.commit(vote.gid), Acked)
+    assert bench.rows("SELECT fee, cents, tip FROM payment") == [(3, 500, None)]
+
+
+async def test_a_commit_raises_an_alarm_if_a_column_may_have_been_replaced(bench, caplog):
+    vote = await prepare_payment(bench)
+    rebuild_payments(bench, "fee_cents, cents")
+    assert isinstance(await bench.commit(vote.gid), Acked)
+    assert "ALARM: table payment has lost the columns fee since" in caplog.text
+    assert bench.rows("SELECT fee_cents, cents FROM payment") == [(3, 500)]
+
+
 async def test_a_writer_that_does_not_let_go_makes_the_batch_unknown(tmp_path):
     bench = Bench(tmp_path, busy_within_s=0.05)
     await bench.start()
