@@ -16,6 +16,7 @@ from importlib.metadata import version
 from typing import Any, Final
 
 from outlast.coordinator.config import ConfigError
+from outlast.coordinator.serving.long_lived import freeze_imported_modules
 from outlast.coordinator.telemetry.printing import BestEffortStream, leave_unread, open_missing
 
 from .commands.options import Formatter, add_command, add_commands
@@ -66,6 +67,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     # No option before the subcommand takes a value, so the first other word is the subcommand.
     command = next((word for word in words if not word.startswith("-")), "")
     arguments = parser(command).parse_args(words, argparse.Namespace(command_line=list(words)))
+    if argv is None:
+        freeze_imported_modules()
     if command in _NODES and sys.platform != "linux":
         system = {"darwin": "macOS", "win32": "Windows"}.get(sys.platform, sys.platform)
         return complain(

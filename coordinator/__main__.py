@@ -33,6 +33,7 @@ from .levels import SINGLE_NODE_SNAPSHOTS
 from .node import Node
 from .reading.files import path_of
 from .restore.generation import claim, identity
+from .serving.long_lived import freeze_imported_modules
 from .telemetry.log_filter import report_errors
 from .telemetry.logs import in_log_format, set_up_log
 from .telemetry.tracing import set_up_tracing
@@ -70,6 +71,7 @@ def run(config: NodeConfig, *, rejoin: bool = False, clock: Clock | None = None,
         logging.getLogger(AUDIT_LOGGER).setLevel(logging.INFO)  # whatever OUTLAST_LOG_LEVEL says
     set_up_tracing({"service.name": "outlast", "service.instance.id": config.node})
     gc.set_threshold(_GC_THRESHOLD)
+    freeze_imported_modules()
     limits = replace(config.limits, max_connections=make_room(config.limits.max_connections))
     config = replace(config, limits=limits)
     return uvloop.run(_serve(config, Tls.load(config), clock or SystemClock(), rejoin=rejoin, trial=trial))

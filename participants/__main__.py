@@ -3,6 +3,8 @@
 import argparse
 from collections.abc import Sequence
 
+from outlast.coordinator.serving.long_lived import freeze_imported_modules
+
 from .cli.argument_types import a_path
 from .cli.arguments import (
     add_leave_alone,
@@ -53,4 +55,5 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
+    freeze_imported_modules()
     raise SystemExit(main())

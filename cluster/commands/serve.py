@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from outlast.coordinator.config import NodeConfig
 from outlast.coordinator.reading.names import fault_of
+from outlast.coordinator.serving.long_lived import freeze_imported_modules
 from outlast.coordinator.telemetry.logs import set_up_log
 from outlast.coordinator.telemetry.printing import say
 from outlast.coordinator.telemetry.tracing import set_up_tracing
@@ -267,6 +268,7 @@ async def _participant(arguments: argparse.Namespace) -> int:
     from outlast.participants.server.server import start
     from outlast.participants.settings import ServerSettings, SettingsError
 
+    freeze_imported_modules()
     stop = asyncio.Event()
     report_errors(asyncio.get_running_loop())
     for number in (signal.SIGTERM, signal.SIGINT):

@@ -5,6 +5,8 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
+from outlast.coordinator.serving.long_lived import freeze_imported_modules
+
 from ..cli.argument_types import a_path
 from ..cli.arguments import add_server_arguments, serve_or_explain
 from . import SERVICES, audit, inventory, orders, payments
@@ -52,4 +54,5 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
+    freeze_imported_modules()
     raise SystemExit(main())

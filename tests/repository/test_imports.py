@@ -46,7 +46,7 @@ VOCABULARY = frozenset(
     {
         *("coordinator.protocol.messages", "coordinator.protocol.record", "coordinator.wire"),
         *("coordinator.reading.json_text", "coordinator.reading.annotations", "coordinator.reading.conversion"),
-        "coordinator.protocol.causes",
+        *("coordinator.protocol.causes", "coordinator.serving.long_lived"),
         *("coordinator.reading.addresses", "coordinator.reading.files", "coordinator.reading.pem"),
         *("coordinator.reading.names", "coordinator.reading.references", "coordinator.reading.round_trip"),
         *("coordinator.telemetry.log_filter", "coordinator.serving.browsers", "coordinator.serving.client_connections"),
