@@ -15,13 +15,12 @@ from typing import Final, Protocol
 
 from .raft.raft_journal import RaftJournal, file_journal
 from .raft.snapshot import Snapshots, recover
-from .solo import TERM_FILE, SoloLogBroken, checked, snapshot_for
-from .solo_file import parse
+from .solo import TERM_FILE, SoloLogBroken, check_intact, read_stored
 from .storage.disk import RealDisk
 from .storage.journal import JournalSettings
 from .storage.segments import JournalCorrupt, SegmentSettings
 from .storage.term import TermFile, TermFileBroken
-from .voters.status_file import LOG_OF_ONE, load
+from .voters.status_file import LOG_OF_ONE, is_of_several, load
 from .voters.voter_status import members_of
 
 _REGULAR: Final = 0
@@ -64,7 +63,12 @@ class Offline:
 
 def has_log(folder: Path) -> bool:
     """Whether a node has ever stored a log in this directory."""
-    return any(folder.glob("*.segment")) or (folder / LOG_OF_ONE).exists()
+    return any(folder.glob("*.segment")) or _is_of_single(folder)
+
+
+def _is_of_single(folder: Path) -> bool:
+    """Whether the directory holds a single node's log, or the snapshots of one whose log is lost."""
+    return (folder / LOG_OF_ONE).exists() or (not is_of_several(folder) and any(folder.glob("*.snapshot")))
 
 
 def read_committed(folder: Path, machine: Readable) -> Offline:
@@ -74,7 +78,7 @@ def read_committed(folder: Path, machine: Readable) -> Offline:
     `CannotStart` (for example if the node is running or the journal is damaged), OSError, and any exception of the
     state machine.
     """
-    if (folder / LOG_OF_ONE).exists():
+    if _is_of_single(folder):
         return _read_single(folder, machine)
     try:
         journal = file_journal(folder)()
@@ -103,14 +107,14 @@ def _read_single(folder: Path, machine: Readable) -> Offline:
     path, directory = folder / LOG_OF_ONE, RealDisk(folder)
     directory.lock()
     try:
-        content = path.read_bytes()
+        content = path.read_bytes() if path.exists() else b""
+        search, parsed = read_stored(path, content, Snapshots(directory), machine.restore)
         term, damage = 0, None
         try:
             term = TermFile(folder / TERM_FILE).load()[0]
-            parsed = checked(path, content, term)
+            check_intact(path, content, parsed, last_term=term, covered=search.index)
         except (SoloLogBroken, TermFileBroken) as error:
-            parsed, damage = parse(content), error
-        search = snapshot_for(path, parsed, Snapshots(directory), machine.restore)
+            damage = error
     finally:
         directory.unlock()
     last = max(search.index, parsed.last)
@@ -121,7 +125,7 @@ def _read_single(folder: Path, machine: Readable) -> Offline:
         put()
     for command in parsed.after(search.index):
         machine.apply(command)
-    return Offline(committed=last, last=last, term=term, voter=True, damaged=damage is not None or last > parsed.last)
+    return Offline(committed=last, last=last, term=term, voter=True, damaged=damage is not None)
 
 
 def committed_of(journal: RaftJournal, machine: Readable) -> Offline:

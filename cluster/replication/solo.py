@@ -8,8 +8,9 @@ A single-node configuration refuses the directory of a multi-node cluster, and v
 either case the node would otherwise start with an empty state.
 
 After a crash, the file may end in a record that was never synced, and therefore never acknowledged. That record is
-truncated with a warning. A file with any other damage is refused (`solo_file.py` tells the two apart). A failed write
-or sync stops the node, because the content of the disk is then unknown.
+truncated with a warning. A damaged record that the snapshot makes unnecessary is skipped. A file with any other damage
+is refused (`solo_file.py` tells these cases apart). A failed write or sync stops the node, because the content of the
+disk is then unknown.
 """
 
 import asyncio
@@ -41,6 +42,7 @@ _RECOVER = (
     "rest (`outlast help BACKUP`)"
 )
 _PUT_BACK = "Nothing was changed. Put the file back, or follow `outlast help BACKUP` to restore a backup"
+_PUT_BACK_OR_RECOVER = "Nothing was changed. Put the file back, or run `outlast recover` (`outlast help BACKUP`)"
 
 
 class NotAlone(CannotStart):
@@ -156,13 +158,15 @@ class SoloLog(MemoryLog):
             undo.callback(directory.unlock)
             last_term = terms.load()[0]
             content = path.read_bytes() if path.exists() else b""
-            parsed = checked(path, content, last_term)
             snapshots = Snapshots(directory)
-            search = snapshot_for(path, parsed, snapshots, machine.restore)
-            if search.index > parsed.last:
-                raise SoloLogBroken(
-                    f"{path} ends at entry {parsed.last}, but a snapshot shows that it had at least {search.index} "
-                    f"entries. {_RECOVER}"
+            search, parsed = read_stored(path, content, snapshots, machine.restore)
+            check_intact(path, content, parsed, last_term=last_term, covered=search.index)
+            for offset in parsed.skipped:
+                _log.error(
+                    "%s: skipped a damaged entry at byte %d. Nothing is lost, because the snapshot includes that "
+                    "entry. Check the disk, and take a backup",
+                    path,
+                    offset,
                 )
             for index in search.unreadable:
                 snapshots.set_aside(index)
@@ -198,37 +202,46 @@ class SoloLog(MemoryLog):
         return search, parsed.after(search.index)
 
 
-def checked(path: Path, content: bytes, last_term: int) -> Parsed:
-    """Parse the file, in which only a torn tail may follow the valid records. Raises `SoloLogBroken`."""
-    parsed = parse(content)
+def check_intact(path: Path, content: bytes, parsed: Parsed, *, last_term: int, covered: int) -> None:
+    """Raise `SoloLogBroken` unless the log lacks at most a torn tail. The snapshot holds `covered` commands."""
     end = parsed.end
     if not (HEADER.startswith(content[: len(HEADER)]) or (content.startswith(TRIMMED_HEADER) and end > 0)):
         raise SoloLogBroken(f"{path} is not an Outlast command log, or its header is damaged. {_RECOVER}")
     # The first start makes the header durable, then the term, and then commands. No crash can reverse that order.
     if end == 0 and last_term > 0:
-        raise SoloLogBroken(f"{path} is missing or empty, although this node has run before. {_PUT_BACK}")
+        remedy = _PUT_BACK_OR_RECOVER if covered else _PUT_BACK
+        raise SoloLogBroken(f"{path} is missing or empty, although this node has run before. {remedy}")
     if parsed.last > 0 and last_term == 0:
         raise SoloLogBroken(
-            f"{path.with_name(TERM_FILE)} is missing, although {path} has entries. Nothing was changed. Put the file "
-            "back, or run `outlast recover` (`outlast help BACKUP`)"
+            f"{path.with_name(TERM_FILE)} is missing, although {path} has entries. {_PUT_BACK_OR_RECOVER}"
         )
     if end > 0 and not is_torn(content, end):
         raise SoloLogBroken(
             f"{path} is damaged at byte {end} of {len(content)}. The entries from there on may include decisions, and "
             f"a single node has no other copy of them. {_RECOVER}"
         )
-    return parsed
+    if covered > parsed.last:
+        raise SoloLogBroken(
+            f"{path} ends at entry {parsed.last}, but a snapshot shows that it had at least {covered} entries. "
+            f"{_RECOVER}"
+        )
 
 
-def snapshot_for(path: Path, parsed: Parsed, snapshots: Snapshots, restore: Restore) -> Search:
-    """Decode the newest readable snapshot that leaves no gap before the log. Raises `CannotStart` or OSError."""
+def read_stored(path: Path, content: bytes, snapshots: Snapshots, restore: Restore) -> tuple[Search, Parsed]:
+    """Parse the log, and decode the newest readable snapshot that leaves no gap before it.
+
+    Raises `CannotStart` or OSError.
+    """
+    parsed = parse(content)
     search = newest_readable(snapshots, parsed.base, restore)
     if search.found is None and parsed.base > 0:
         raise SoloLogBroken(
             f"{path} begins after entry {parsed.base}, and no snapshot of the earlier entries can be read "
             f"({search.why_none}). {_PUT_BACK}"
         )
-    return search
+    if search.index > parsed.last:
+        parsed = parse(content, covered=search.index)
+    return search, parsed
 
 
 def _checkpoint(search: Search, parsed: Parsed) -> Checkpoint | None:

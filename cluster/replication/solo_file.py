@@ -17,6 +17,9 @@ no second copy. An invalid record counts as a torn write only if both of these c
 2. Missing data explains the failure: the file ends within the record, or has only zeros from one of its sectors on.
 
 One case cannot be distinguished from a torn write: damage that cuts off or zeroes the end of the file.
+
+A damaged record is skipped if a snapshot already holds its command. Records do not store their index, so this is
+possible only if the damage demonstrably spans a single record.
 """
 
 import struct
@@ -40,6 +43,8 @@ class Parsed:
     commands: list[bytes]
     end: int
     """The offset at which the commands end; 0 if the header is incomplete, or its base is damaged."""
+    skipped: tuple[int, ...] = ()
+    """The offsets of the damaged records that were skipped. Each has an empty placeholder in `commands`."""
 
     @property
     def last(self) -> int:
@@ -66,8 +71,8 @@ def framed(command: bytes) -> bytes:
     return _FRAME.pack(len(command), _checksum(command)) + command
 
 
-def parse(content: bytes) -> Parsed:
-    """Read a file up to its first invalid record."""
+def parse(content: bytes, *, covered: int = 0) -> Parsed:
+    """Read a file up to its first invalid record that cannot be skipped. A snapshot holds `covered` commands."""
     base, position = 0, len(HEADER)
     if content.startswith(TRIMMED_HEADER):
         base = int.from_bytes(content[position : position + 8], "little")
@@ -77,10 +82,17 @@ def parse(content: bytes) -> Parsed:
     if len(content) < position:
         return Parsed(commands=[], end=0)
     commands: list[bytes] = []
-    while (command := _command_at(content, position)) is not None:
-        commands.append(command)
-        position += _FRAME.size + len(command)
-    return Parsed(base=base, commands=commands, end=position)
+    skipped: list[int] = []
+    while True:
+        if (command := _command_at(content, position)) is not None:
+            commands.append(command)
+            position += _FRAME.size + len(command)
+        elif base + len(commands) < covered and (end := _end_of_damaged(content, position)) is not None:
+            commands.append(b"")
+            skipped.append(position)
+            position = end
+        else:
+            return Parsed(base=base, commands=commands, end=position, skipped=tuple(skipped))
 
 
 def is_torn(content: bytes, at: int) -> bool:
@@ -97,6 +109,18 @@ def is_torn(content: bytes, at: int) -> bool:
         return False  # the last command is complete, and only its length is wrong
     # The length may be the damaged part, so the next record can begin anywhere.
     return all(_command_at(content, position) is None for position in range(start, data_end))
+
+
+def _end_of_damaged(content: bytes, at: int) -> int | None:
+    """The offset at which the invalid record at this offset ends, or None if the damage may span several records."""
+    start = at + _FRAME.size
+    if start > len(content):
+        return None
+    length, checksum = _FRAME.unpack_from(content, at)
+    # A damaged length can point to the start of a later record, so the length alone must not be followed.
+    valid = (position for position in range(start, len(content)) if _command_at(content, position) is not None)
+    end = next(valid, len(content))
+    return end if end == start + length or _checksum(content[start:end]) == checksum else None
 
 
 def _command_at(content: bytes, position: int) -> bytes | None:

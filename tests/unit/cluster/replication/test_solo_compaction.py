@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from outlast.cluster.replication.log import NotProposed
-from outlast.cluster.replication.offline import read_committed
+from outlast.cluster.replication.offline import has_log, read_committed
 from outlast.cluster.replication.settings import RaftSettings
 from outlast.cluster.replication.solo import SoloLog, SoloLogBroken
 from outlast.cluster.replication.solo_file import HEADER, framed, parse, trimmed_header
@@ -187,6 +187,54 @@ async def test_a_log_that_ends_before_its_snapshot_is_refused_but_can_be_recover
     with pytest.raises(SoloLogBroken, match="ends at entry 7, but a snapshot shows that it had at least 9"):
         await state_of(compacted)
     assert files_of(compacted) == before
+    machine = Recorder()
+    assert read_committed(compacted, machine).damaged
+    assert machine.commands == COMMANDS[:9]
+
+
+async def test_the_snapshot_of_a_deleted_log_can_be_recovered(compacted: Path) -> None:
+    (compacted / "commands.log").unlink()
+    before = files_of(compacted)
+    with pytest.raises(SoloLogBroken, match="Put the file back, or run `outlast recover`"):
+        await state_of(compacted)
+    machine = Recorder()
+    assert has_log(compacted)
+    assert read_committed(compacted, machine).damaged
+    assert machine.commands == COMMANDS[:9]
+    assert files_of(compacted) == before
+
+
+async def test_a_damaged_entry_that_the_snapshot_includes_loses_nothing(
+    compacted: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    path, first = compacted / "commands.log", len(trimmed_header(6))
+    for at in range(first, first + sum(len(framed(command)) for command in COMMANDS[6:9])):
+        damage(path, at)
+        machine = Recorder()
+        assert not read_committed(compacted, machine).damaged
+        assert machine.commands == COMMANDS[:10]
+        damage(path, at)
+    damage(path, first)
+    async with running(compacted) as log:
+        await commit(log, COMMANDS[10:12])
+    assert f"skipped a damaged entry at byte {first}" in caplog.text
+    assert parse(path.read_bytes()).commands == COMMANDS[9:12]
+    assert await state_of(compacted) == COMMANDS[:12]
+
+
+def test_a_length_that_points_to_a_later_record_does_not_shift_the_indices() -> None:
+    records = [framed(command) for command in COMMANDS[:4]]
+    records[0] = bytes([len(COMMANDS[0]) + len(records[1])]) + records[0][1:]
+    assert parse(HEADER + b"".join(records), covered=2).after(2) == COMMANDS[2:4]
+
+
+@pytest.mark.parametrize("entries", [(7, 8), (10,)], ids=["two adjacent entries", "an entry after the snapshot"])
+async def test_damage_that_cannot_be_skipped_is_refused(compacted: Path, entries: tuple[int, ...]) -> None:
+    path = compacted / "commands.log"
+    for index in entries:
+        damage(path, path.read_bytes().index(COMMANDS[index - 1]))
+    with pytest.raises(SoloLogBroken, match="is damaged at byte"):
+        await state_of(compacted)
     machine = Recorder()
     assert read_committed(compacted, machine).damaged
     assert machine.commands == COMMANDS[:9]
