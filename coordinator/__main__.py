@@ -9,6 +9,7 @@ import gc
 import logging
 import signal
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
@@ -102,9 +103,8 @@ async def _serve(config: NodeConfig, tls: Tls, clock: Clock, *, rejoin: bool, tr
             "node %s cannot start: directory %s cannot be created: %s", config.node, config.data, error.strerror
         )
         return 1
-    node = Node(
-        config, make_log(config, stop, tls, rejoin=rejoin), clock, tls=tls, credentials=credentials, trial=trial
-    )
+    log = make_log(config, stop, tls, rejoin=rejoin, may_compact=lambda: not node.ledger.is_misnamed)
+    node: Node = Node(config, log, clock, tls=tls, credentials=credentials, trial=trial)
     try:
         claim(config)
         for address in (config.me.api, config.me.raft):
@@ -156,8 +156,12 @@ def _reload_certificates(tls: Tls) -> None:
         _log.info("certificates and keys were reloaded")
 
 
-def make_log(config: NodeConfig, on_fatal: OnFatal, tls: Tls, *, rejoin: bool) -> ReplicatedLog:
+def make_log(
+    config: NodeConfig, on_fatal: OnFatal, tls: Tls, *, rejoin: bool, may_compact: Callable[[], bool] = lambda: True
+) -> ReplicatedLog:
     """Create the log: a Raft log for several nodes, or a durable, unreplicated log for a single node.
+
+    A single node takes snapshots only while `may_compact` returns true.
 
     Raises `ConfigError` for settings that several nodes cannot work with.
     """
@@ -171,6 +175,7 @@ def make_log(config: NodeConfig, on_fatal: OnFatal, tls: Tls, *, rejoin: bool) -
             on_fatal=on_fatal,
             understands=config.compatibility.announced,
             compaction=RaftSettings(snapshot_log_bytes=config.limits.compact_log_bytes) if compacts else None,
+            may_compact=may_compact,
         )
     settings = _raft_settings(config)
     transport = SocketTransport(

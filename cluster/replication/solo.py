@@ -58,6 +58,7 @@ class SoloLog(MemoryLog):
 
     `start` loads the newest snapshot, and replays the commands after it. Every start increments the term.
     `compaction` holds the thresholds for snapshots. Without it, the log takes none, and its file keeps growing.
+    `may_compact` returns false while the state omits commands that the log must keep.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class SoloLog(MemoryLog):
         on_fatal: OnFatal | None = None,
         understands: int = 1,
         compaction: RaftSettings | None = None,
+        may_compact: Callable[[], bool] = lambda: True,
     ) -> None:
         super().__init__(
             node,
@@ -80,6 +82,7 @@ class SoloLog(MemoryLog):
         )
         self._folder = folder
         self._settings = compaction
+        self._may_compact = may_compact
         self._compaction: SoloCompaction | None = None
         self._writer: SoloWriter | None = None
         self._directory: RealDisk | None = None
@@ -140,7 +143,7 @@ class SoloLog(MemoryLog):
             self._fail(error)
             return
         self._apply(batch)
-        if self._leading and self._compaction is not None:
+        if self._leading and self._compaction is not None and self._may_compact():
             self._compaction.start_if_due()  # all written commands are applied, and no write is running
         self._work()
 

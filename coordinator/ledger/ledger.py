@@ -129,6 +129,8 @@ class Ledger(LedgerState):
         self._expected: int | None = None
         """While decoding a snapshot, the number of transactions that it announced; None before its first piece."""
         self._reported_other_cluster = False
+        self.is_misnamed = False
+        """Whether the log began under another cluster name. A snapshot would then lack that cluster's transactions."""
 
     # -------------------------------------------------------------------------------------------- applying
 
@@ -248,6 +250,8 @@ class Ledger(LedgerState):
         gid = Gid.parse(text)
         if gid is not None and gid.cluster != self.cluster and not self._reported_other_cluster:
             self._reported_other_cluster = True
+            # A foreign transaction after the cluster's own stems from a misspelling that has been corrected since.
+            self.is_misnamed = self._newest() < 0
             _log.error(
                 "ignoring %s and all other transactions of its cluster, even unfinished ones: %s",
                 gid,

@@ -94,3 +94,14 @@ async def test_a_single_node_compacts_its_log_unless_a_downgrade_must_stay_possi
     finally:
         await log.stop()
     assert len(list((tmp_path / "log").glob("*.snapshot"))) == snapshots
+
+
+async def test_a_single_node_keeps_its_whole_log_while_it_may_not_compact(tmp_path: Path) -> None:
+    config = replace(configs()[0], data=tmp_path, limits=Limits(compact_log_bytes=1000))
+    log = make_log(config, lambda _: None, Tls.load(config), rejoin=False, may_compact=lambda: False)
+    try:
+        await log.start(Recorder(), lambda _now: None)
+        await log.propose(bytes(1000))
+    finally:
+        await log.stop()
+    assert not list((tmp_path / "log").glob("*.snapshot"))

@@ -616,6 +616,17 @@ def test_transactions_logged_under_another_cluster_name_are_reported_once(caplog
     assert caplog.text.count("belongs to the cluster 'm', but its configuration says 'other'") == 1
 
 
+@pytest.mark.parametrize(("name", "is_misnamed"), [("typo", True), ("m", False)])
+def test_the_first_transaction_decides_whether_a_ledger_is_misnamed(name, is_misnamed):
+    ledger = Ledger(name)
+    begun = [
+        Opened(gid=f"{cluster}-1-{number}", protocol="2pc", timeout_ms=1000)
+        for number, cluster in enumerate(("m", "typo"))
+    ]
+    ledger.apply(encode_command(Header(epoch=1, at=0), [TookOver(node="n1"), Raised(level=2), *begun]))
+    assert ledger.is_misnamed == is_misnamed
+
+
 # ------------------------------------------------------------------------------------------------ any commands at all
 
 NAMES = st.sampled_from(["a", "b", "c"])
