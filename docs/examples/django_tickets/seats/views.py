@@ -31,7 +31,7 @@ def place_order(request):
     try:
         return place(**form.cleaned_data)
     except TransactionAborted as error:
-        if error.tries_left:  # submit gave up early for lack of time; a repeated request continues
+        if error.tries_left:  # a temporary failure, such as a lock conflict
             return JsonResponse({"error": "busy: repeat the request"}, status=503)
         return JsonResponse({"error": error.reason}, status=409)
     except OutcomeUnknown:
