@@ -217,7 +217,7 @@ class ApplicationTransaction:
             timeout_s=self._timeout_s, key=self._key, protocol=self._protocol, participants=self._participants
         )
         if self._known.aborted:
-            raise TransactionAborted(self._known)
+            raise self._found_aborted
         if self._known.state is not State.ACTIVE:
             raise self._found
         self._deadline = asyncio.timeout_at(self._expires_s)
@@ -394,6 +394,16 @@ class ApplicationTransaction:
     @property
     def _found(self) -> Conflict:
         return Conflict(f"this key belongs to {self.gid}, which is already {self.result.state}", code="not_active")
+
+    @property
+    def _found_aborted(self) -> TransactionAborted:
+        error = TransactionAborted(self.result)
+        if self._key is not None:
+            error.add_note(
+                f"the block did not run: the key {self._key!r} belongs to {self.gid}, so every retry with this key "
+                "fails in the same way. To try again, use a new key"
+            )
+        return error
 
     @property
     def _hooks_pending(self) -> HooksPending:

@@ -5,7 +5,7 @@
 
 These statements run on the application's connection:
 
-    BEGIN DEFERRABLE; <timeouts for the deadline>; <its own work>
+    BEGIN; <timeouts for the deadline>; <its own work>
     <check that it is still that transaction>; <the marker>; PREPARE TRANSACTION '<the branch's name>'
 
 The marker (see `names`) is the last change, so an abort of the branch does not wait for the application's locks. After
@@ -33,14 +33,18 @@ _TIMEOUTS_VALID_S: Final = 1.0
 
 _ENDED: Final = "the transaction was ended within its block"
 
-_REQUIRE_SAME_TRANSACTION: Final = (
-    f"SELECT (CASE current_setting('transaction_deferrable') WHEN 'off' THEN '{_ENDED}' END)::int"
-)
-"""Fails, quoting `_ENDED`, if the application has run COMMIT or ROLLBACK and then BEGIN.
+_BEGIN: Final = "BEGIN; SET outlast.branch TO ended; COMMIT; BEGIN{level}; SET LOCAL outlast.branch TO open"
+"""Begins a transaction whose end can be noticed, even if the application begins another one.
 
-DEFERRABLE identifies the branch's transaction. It has no effect on a transaction that writes. Unlike a query, it takes
-no snapshot, and unlike a variable, it survives `RESET ALL`. A transaction started by `AND CHAIN` inherits it, though.
+COMMIT and ROLLBACK, with or without AND CHAIN, restore the variable's session value. `RESET ALL` also removes the local
+value, but leaves the variable empty; the session value tells the two cases apart. Unlike a query, SET takes no
+snapshot, so the application can still run `SET TRANSACTION`.
 """
+
+_REQUIRE_SAME_TRANSACTION: Final = (
+    f"SELECT (CASE WHEN current_setting('outlast.branch', true) IN ('open', '') THEN NULL ELSE '{_ENDED}' END)::int"
+)
+"""Fails, quoting `_ENDED`, unless the transaction is still the one that `_BEGIN` began."""
 
 _pool_timeouts: Final[dict[int, tuple[float, Any, Sequence[int | None]]]] = {}
 """By the id of a pool: until when its timeouts are valid, the pool, which keeps its id in use, and the timeouts."""
@@ -83,7 +87,7 @@ class Postgres:
             timeouts_ms = await _timeouts_ms(connection, pool)
             level = f" ISOLATION LEVEL {self._isolation.replace('_', ' ')}" if self._isolation else ""
             limits = [] if left_s is None else limit_statements(timeouts_ms, left_s())
-            await connection.execute("; ".join([f"BEGIN{level} DEFERRABLE", *limits, *also]))
+            await connection.execute("; ".join([_BEGIN.format(level=level), *limits, *also]))
             # `transaction.start()` can only send BEGIN by itself. This is the state that it would leave behind.
             _unwrapped(connection)._top_xact = transaction  # noqa: SLF001
             transaction._state = TransactionState.STARTED  # noqa: SLF001
@@ -92,7 +96,7 @@ class Postgres:
             if pool is not None:
                 await pool.release(connection)
             raise
-        statement = f"{_REQUIRE_SAME_TRANSACTION}; {marker}; PREPARE TRANSACTION '{transaction_name(gid, branch)}'"
+        statement = f"{marker}; PREPARE TRANSACTION '{transaction_name(gid, branch)}'"
         return PostgresWork(connection, transaction, pool, statement, timeouts_ms if left_s is None else None)
 
 
@@ -152,6 +156,7 @@ class PostgresWork(Enlisted):
         self._transaction = transaction
         self._statement = statement
         self._timeouts_ms = timeouts_ms
+        self._deferred: list[str] = []
         self._prepared = False
 
     @property
@@ -169,13 +174,22 @@ class PostgresWork(Enlisted):
         """Also watches the connection behind a pool's proxy, because the proxy's coroutines hold only that one."""
         self._watch.start(transaction, self.connection, _unwrapped(self.connection))
 
+    def defer(self, statement: str) -> None:
+        """Runs `statement` after the application's work, in the round trip that prepares the branch."""
+        self._deferred.append(statement)
+
     async def prepare(self) -> None:
         """Inserts the marker and prepares the transaction. Raises asyncpg's errors."""
         self._watch.require_awaited()
         if not self.connection.is_in_transaction():
             raise _ended_early()
         try:
-            await self.connection.execute(self._statement)
+            await self.connection.execute("; ".join([_REQUIRE_SAME_TRANSACTION, *self._deferred, self._statement]))
+        except asyncpg.ReadOnlySQLTransactionError as error:
+            raise asyncpg.ReadOnlySQLTransactionError(
+                "the branch's transaction is read-only, but Outlast must insert a row into outlast_branches to prepare "
+                "it. Remove READ ONLY, or read on a connection that is not enlisted"
+            ) from error
         except asyncpg.PostgresError as error:
             if _ENDED in str(error):
                 raise _ended_early() from None

@@ -53,10 +53,14 @@ class SyncPostgres(SyncEnlisted):
             raise ValueError(
                 "the connection is in a transaction already, as it is after any statement: commit before you enlist it"
             )
-        autocommit, self._driver.autocommit = self._driver.autocommit, True
+        autocommit = self._driver.autocommit
         try:
+            self._driver.autocommit = True
             return self._execute(TIMEOUTS_QUERY)
         finally:
+            if self._driver.info.transaction_status:
+                # A signal handler's exception has interrupted the query, so the connection accepts no other command.
+                self._driver.close()
             if not self._driver.closed:
                 self._driver.autocommit = autocommit
 

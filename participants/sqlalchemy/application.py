@@ -64,7 +64,7 @@ class SqlAlchemy:
             source = self._source_of(adapted.driver_connection, **options)
             if bind.dialect.driver == "asyncpg" and left_s is not None:
                 self._work = await source.begin_within(gid, branch, left_s, SET_FIRST_SAVEPOINT)
-                use_first_savepoint(bind.sync_connection)
+                use_first_savepoint(bind.sync_connection, self._work.defer)
             else:
                 self._work = await source.outlast_begin(gid, branch)
             await bind.begin()

@@ -1,13 +1,15 @@
 """Saves the two round trips that an enlisted session would spend on its first savepoint in PostgreSQL.
 
-The branch sends that savepoint together with its BEGIN. It is not released, because PREPARE TRANSACTION includes the
-work of open savepoints. The session's later savepoints nest inside it, and are set and released as usual.
+The branch sets that savepoint together with its BEGIN, and releases it together with its PREPARE TRANSACTION. The
+release ends a `SET TRANSACTION READ ONLY` of the session, which would reject the branch's marker. The session's later
+savepoints nest inside the first one, and are set and released as usual.
 
 SQLAlchemy has no public way to adopt a savepoint, so two private methods are overridden on the one `Connection` object.
 If a future version stops calling them, the session simply sets and releases a savepoint of its own.
 """
 # ruff: noqa: SLF001  # see above
 
+from collections.abc import Callable
 from typing import Final
 from weakref import WeakSet
 
@@ -20,8 +22,11 @@ SET_FIRST_SAVEPOINT: Final = f"SAVEPOINT {_NAME}"
 _without_errors: Final[WeakSet[Connection]] = WeakSet()
 
 
-def use_first_savepoint(connection: Connection) -> None:
-    """Makes the next `begin_nested()` adopt the savepoint that `SET_FIRST_SAVEPOINT` has just set on `connection`."""
+def use_first_savepoint(connection: Connection, defer: Callable[[str], None]) -> None:
+    """Makes the next `begin_nested()` adopt the savepoint that `SET_FIRST_SAVEPOINT` has just set on `connection`.
+
+    defer: takes a statement that the branch runs when it is prepared.
+    """
 
     def adopt(_name: str | None = None) -> str:
         del vars(connection)["_savepoint_impl"]
@@ -32,6 +37,7 @@ def use_first_savepoint(connection: Connection) -> None:
             del vars(connection)["_release_savepoint_impl"]
             # After an error, the RELEASE must be sent: if it fails, the application learns that its work is lost.
             if connection in _without_errors and not connection.invalidated:
+                defer(f"RELEASE SAVEPOINT {_NAME}")
                 return
         Connection._release_savepoint_impl(connection, name)
 

@@ -65,6 +65,8 @@ class TestPostgres(ApplicationContract):
             ("COMMIT", asyncpg.InterfaceError),
             ("COMMIT; BEGIN", asyncpg.InterfaceError),
             ("ROLLBACK; BEGIN", asyncpg.InterfaceError),
+            ("COMMIT AND CHAIN", asyncpg.InterfaceError),
+            ("ROLLBACK AND CHAIN", asyncpg.InterfaceError),
         ],
     )
     async def test_a_transaction_that_failed_or_was_ended_is_not_prepared(
@@ -83,10 +85,18 @@ class TestPostgres(ApplicationContract):
 
     async def test_a_branch_may_change_and_reset_its_settings(self, bank: Bank, client: Client) -> None:
         async with bank.pool() as pool, client.transaction(wait="ended") as tx, tx.enlist("bank", pool) as connection:
-            await connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SET application_name TO audit")
+            await connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE, NOT DEFERRABLE")
+            await connection.execute("SET application_name TO audit")
             await bank.take(connection, "ann", 10)
             await connection.execute("RESET ALL")
         assert await bank.balance("ann") == 90
+
+    async def test_a_read_only_branch_is_refused_without_waiting_for_writers(self, bank: Bank, client: Client) -> None:
+        async with bank.pool() as pool, pool.acquire() as writer, writer.transaction(isolation="serializable"):
+            await bank.take(writer, "ann", 10)
+            with pytest.raises(TransactionAborted, match="Remove READ ONLY"):
+                async with client.transaction() as tx, tx.enlist("bank", pool, isolation="serializable") as connection:
+                    await connection.execute("SET TRANSACTION READ ONLY; SELECT FROM account")
 
     async def test_a_connection_in_a_transaction_is_refused(self, bank: Bank, client: Client) -> None:
         async with bank.pool() as pool, pool.acquire() as connection, connection.transaction():

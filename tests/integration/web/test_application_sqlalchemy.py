@@ -179,6 +179,14 @@ async def test_a_session_sends_no_savepoint_of_its_own_and_keeps_the_deadline_af
 
 
 @pytest.mark.parametrize("bank", ["postgres"], indirect=True)
+async def test_a_session_may_be_read_only(bank: Bank, client: Client, engine: AsyncEngine) -> None:
+    async with client.transaction() as tx, tx.enlist("bank", engine, isolation="serializable") as session:
+        await session.execute(text("SET TRANSACTION READ ONLY"))
+        assert (await session.get_one(Account, "ann")).balance == 100
+    assert tx.result.committed
+
+
+@pytest.mark.parametrize("bank", ["postgres"], indirect=True)
 @pytest.mark.parametrize(("through", "raised"), [("session", DBAPIError), ("driver", TransactionAborted)])
 async def test_a_swallowed_error_aborts(bank, client, engine, through, raised):
     with pytest.raises(raised, match="current transaction is aborted"):

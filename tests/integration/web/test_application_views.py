@@ -560,6 +560,29 @@ async def test_a_connection_may_have_its_own_options(shop: Shop, options: dict[s
     assert shop.tea == 3
 
 
+async def test_an_exception_that_interrupts_enlist_is_not_replaced(shop: Shop) -> None:
+    class TimeLimitExceeded(Exception):
+        """Stands for an exception from a signal handler, such as Celery's."""
+
+    def view() -> None:
+        with shop.psycopg() as other:
+            wait = other.wait
+
+            def interrupt_a_query(steps: Any, *arguments: Any, **options: Any) -> Any:
+                if steps.__name__ != "_execute_gen":
+                    return wait(steps, *arguments, **options)
+                other.pgconn.send_query(b"SELECT 1")
+                raise TimeLimitExceeded
+
+            other.wait = interrupt_a_query
+            with pytest.raises(TimeLimitExceeded), shop.client.transaction() as tx, tx.enlist("shop", other):
+                pass
+            assert other.closed
+        assert tx.result.aborted
+
+    await in_thread(view)
+
+
 async def test_a_block_keeps_its_client_alive(shop: Shop) -> None:
     def view() -> None:
         with SyncClient([shop.node.url]).transaction() as tx, tx.enlist("shop", connection):

@@ -537,7 +537,7 @@ async def test_a_key_finds_the_transaction_again(client: Client) -> None:
     with pytest.raises(KeyError):
         async with client.transaction(key="twice", timeout_s=5):
             raise KeyError("mine")
-    with pytest.raises(TransactionAborted):
+    with pytest.raises(TransactionAborted, match=r"the block did not run: the key 'twice' .* use a new key"):
         async with client.transaction(key="twice", timeout_s=5):
             pass
     assert tx.result.committed
