@@ -84,7 +84,7 @@ _NAME_CHARS: Final = 60
 async def waits(
     connection: PostgresConnection, backends: Sequence[int], at_work: Callable[[int], AtWork | None]
 ) -> Mapping[int, Wait]:
-    """Returns the lock wait of each of `backends` that is waiting. Raises the driver's errors.
+    """Returns the lock wait of each of `backends` that is waiting for a known holder. Raises the driver's errors.
 
     at_work: returns the branch that is running on one of this participant's backends.
     """
@@ -94,12 +94,13 @@ async def waits(
     rows = await connection.rows(_BLOCKED, (waiting,))
     if ahead := {row["behind"] for row in rows if row["locktype"] == "tuple"} - {0, *waiting}:
         rows = [*rows, *await connection.rows(_BLOCKED, (list(ahead),))]
-    nearest = _nearest(rows)
-    found = {}
-    for pid in waiting:
-        if (row := nearest.get(pid)) is not None:
-            first = nearest.get(row["behind"], row) if row["locktype"] == "tuple" else row
-            found[pid] = Wait(row["relation"], _holder(first, at_work))
+    for_holder = _nearest(row for row in rows if row["locktype"] != "tuple")
+    found = {pid: Wait(row["relation"], _holder(row, at_work)) for pid, row in for_holder.items() if pid in waiting}
+    # Only the first backend in a row's queue shows who holds the row. If it has just stopped waiting, as after its lock
+    # timeout, the holder is unknown until the next backend takes its place.
+    for row in rows:
+        if row["locktype"] == "tuple" and row["pid"] in waiting and row["behind"] in for_holder:
+            found.setdefault(row["pid"], Wait(row["relation"], _holder(for_holder[row["behind"]], at_work)))
     return found
 
 

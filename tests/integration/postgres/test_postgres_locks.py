@@ -8,6 +8,7 @@ import asyncpg
 import pytest
 
 from outlast.coordinator.protocol.messages import Prepared
+from outlast.participants.postgres import holders
 from outlast.participants.prepared import lock_watch
 from tests.support.postgres_bench import UPDATE, PostgresBench, bench_on
 
@@ -55,6 +56,53 @@ async def test_a_refusal_names_the_session_queued_first_for_a_table_lock(bench):
     await bench.commit(holder)
     await altering
     await other.close()
+
+
+async def test_a_refusal_names_the_holder_of_a_row_and_not_those_queued_for_it(bench):
+    """The second session in the queue has the oldest transaction, and waits only for the first one."""
+    holder = bench.gid()
+    await bench.prepare(holder)
+    first, second = await asyncpg.connect(bench.dsn), await asyncpg.connect(bench.dsn)
+    await second.execute("BEGIN")
+    queued = []
+    for session in (first, second):
+        queued.append(asyncio.create_task(session.execute(UPDATE)))
+        await bench.until_waiting_for_locks(len(queued))
+    text = await refused(bench, UPDATE)
+    await bench.commit(holder)
+    await queued[0]
+    await queued[1]
+    await first.close()
+    await second.close()
+    assert text == f"locked: account: held by transaction {holder} (branch b), prepared N s ago"
+
+
+class WithoutWaitsOf:
+    """A connection that sees the locks as they are when a backend has stopped waiting, but has not yet rolled back."""
+
+    def __init__(self, connection, pid):
+        self.connection, self.pid = connection, pid
+
+    async def rows(self, statement, arguments):
+        return [row for row in await self.connection.fetch(statement, *arguments) if row["pid"] != self.pid]
+
+
+async def test_a_waiter_that_has_just_timed_out_is_not_taken_for_the_holder(bench):
+    holder = bench.gid()
+    await bench.prepare(holder)
+    sessions, queued = [await asyncpg.connect(bench.dsn), await asyncpg.connect(bench.dsn)], []
+    for session in sessions:
+        queued.append(asyncio.create_task(session.execute(UPDATE)))
+        await bench.until_waiting_for_locks(len(queued))
+    first, second = (session.get_server_pid() for session in sessions)
+    before = await holders.waits(WithoutWaitsOf(bench.other, None), [second], lambda _: None)
+    during = await holders.waits(WithoutWaitsOf(bench.other, first), [second], lambda _: None)
+    await bench.commit(holder)
+    for session, task in zip(sessions, queued, strict=True):
+        await task
+        await session.close()
+    assert before[second].holder.branch == (holder, "b")
+    assert during == {}
 
 
 async def test_a_refusal_names_the_prepared_branch_that_locked_the_table(bench):
