@@ -11,6 +11,7 @@ import signal
 import sys
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import uvloop
@@ -30,6 +31,7 @@ from .credentials import Credentials
 from .descriptors import make_room
 from .http.audit import AUDIT_LOGGER
 from .http.routes.kill_on_request import Trial
+from .ledger.cluster_name import check_cluster_name
 from .levels import SINGLE_NODE_SNAPSHOTS
 from .node import Node
 from .reading.files import path_of
@@ -166,6 +168,7 @@ def make_log(
     Raises `ConfigError` for settings that several nodes cannot work with.
     """
     folder = config.data / "log"
+    check_log = partial(check_cluster_name, config.cluster)
     if len(config.nodes) == 1:
         compacts = config.compatibility.announced >= SINGLE_NODE_SNAPSHOTS
         return SoloLog(
@@ -176,6 +179,7 @@ def make_log(
             understands=config.compatibility.announced,
             compaction=RaftSettings(snapshot_log_bytes=config.limits.compact_log_bytes) if compacts else None,
             may_compact=may_compact,
+            check_log=check_log,
         )
     settings = _raft_settings(config)
     transport = SocketTransport(
@@ -198,6 +202,7 @@ def make_log(
         on_fatal=on_fatal,
         understands=config.compatibility.announced,
         rejoin=rejoin,
+        check_log=check_log,
     )
 
 

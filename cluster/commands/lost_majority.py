@@ -15,6 +15,7 @@ from typing import Final
 
 from outlast.coordinator.config import NodeConfig
 from outlast.coordinator.ledger.backup_file import CopyHeader, cut, written
+from outlast.coordinator.ledger.cluster_name import check_cluster_name
 from outlast.coordinator.ledger.ledger import Ledger
 from outlast.coordinator.ledger.record_codec import Newer
 from outlast.coordinator.reading.files import text_in
@@ -74,8 +75,12 @@ class _ValidatingLedger:
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
+        self.whole_log: list[bytes] | None = []
+        """The applied commands, or None if a snapshot precedes them."""
 
     def apply(self, command: bytes) -> object:
+        if self.whole_log is not None:
+            self.whole_log.append(command)
         return self._ledger.apply(command)
 
     def restore(self, pieces: Iterable[bytes]) -> Callable[[], object]:
@@ -88,6 +93,7 @@ class _ValidatingLedger:
                 looked.feed(piece, foreign=True)
         except Newer as error:
             raise NeedsNewer(f"the snapshot holds {error}") from error
+        self.whole_log = None
         return put
 
 
@@ -99,7 +105,10 @@ def examine(config: NodeConfig) -> Remains:
         if not has_log(folder):
             return Remains(config=config, trouble=f"there is no log in {folder}")
         generation = of_folder(config.data)
-        log = read_committed(folder, _ValidatingLedger(ledger))
+        reader = _ValidatingLedger(ledger)
+        log = read_committed(folder, reader)
+        if reader.whole_log is not None:
+            check_cluster_name(config.cluster, reader.whole_log)
         if not log.voter and log.committed <= 1:
             return Remains(
                 config=config, trouble="it rejoined with an empty disk and has received nothing from the other nodes"

@@ -25,6 +25,12 @@ REJOIN: Final = "start the node again, and run `outlast members rejoin` for it (
 OnFatal = Callable[[BaseException], None]
 """Called once, on the event loop, when a log has failed permanently. The node should exit and be restarted."""
 
+CheckLog = Callable[[Iterable[bytes]], None]
+"""Called on any thread with all stored commands, committed or not, when a log starts without a snapshot.
+
+Raises `CannotStart` if the commands contradict the node's configuration, as `StateMachine.restore` does for a snapshot.
+"""
+
 
 class CannotStart(Exception):
     """The data on disk is unsafe or impossible to use. The message names the file and the remedy."""

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from .log import MAX_COMMAND_BYTES, CannotStart, Leadership, OnFatal, StateMachine
+from .log import MAX_COMMAND_BYTES, CannotStart, CheckLog, Leadership, OnFatal, StateMachine
 from .memory_log import MemoryLog, Waiting, abandon
 from .raft.snapshot import Restore, Search, Snapshots, newest_readable
 from .settings import RaftSettings
@@ -72,6 +72,7 @@ class SoloLog(MemoryLog):
         understands: int = 1,
         compaction: RaftSettings | None = None,
         may_compact: Callable[[], bool] = lambda: True,
+        check_log: CheckLog = lambda _commands: None,
     ) -> None:
         super().__init__(
             node,
@@ -83,6 +84,7 @@ class SoloLog(MemoryLog):
         self._folder = folder
         self._settings = compaction
         self._may_compact = may_compact
+        self._check_log = check_log
         self._compaction: SoloCompaction | None = None
         self._writer: SoloWriter | None = None
         self._directory: RealDisk | None = None
@@ -164,6 +166,8 @@ class SoloLog(MemoryLog):
             snapshots = Snapshots(directory)
             search, parsed = read_stored(path, content, snapshots, machine.restore)
             check_intact(path, content, parsed, last_term=last_term, covered=search.index)
+            if search.found is None:
+                self._check_log(parsed.after(0))
             for offset in parsed.skipped:
                 _log.error(
                     "%s: skipped a damaged entry at byte %d. Nothing is lost, because the snapshot includes that "

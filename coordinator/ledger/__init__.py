@@ -17,6 +17,7 @@
     record_codec         the encoding of records
     snapshot_format      the encoding of snapshots
     backup_file          the file format of backups
+    cluster_name         checks the configured cluster name against the log
 
     restored             applies the entries of a restore
     lost_range           the gids whose outcome is unknown after a restore

@@ -245,7 +245,7 @@ class Ledger(LedgerState):
     def _report_other_cluster(self, text: str) -> None:
         """Log once that a transaction began under another cluster name.
 
-        Stopping would lock out a cluster that was renamed long ago, and has run since.
+        A node starts with such a log only if the log also holds the configured name (`cluster_name.py`).
         """
         gid = Gid.parse(text)
         if gid is not None and gid.cluster != self.cluster and not self._reported_other_cluster:

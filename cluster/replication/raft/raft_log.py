@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from ..clock import Clock, SystemClock
-from ..log import CannotStart, ChangeRefused, Leadership, Member, NotProposed, OnFatal, StateMachine
+from ..log import CannotStart, ChangeRefused, CheckLog, Leadership, Member, NotProposed, OnFatal, StateMachine
 from ..network.clock_differences import ClockDifferences
 from ..network.messages import Message
 from ..network.peer_levels import PeerLevels
@@ -40,7 +40,7 @@ from .leader_transfer import Succession
 from .proposals import Proposals
 from .raft_journal import JournalFactory, RaftJournal
 from .reconfiguration import Reconfiguration
-from .replica import RaftPeer, Replica
+from .replica import RaftPeer, Replica, commands_in
 from .snapshot import Snapshot, Snapshots, recover
 from .snapshot_transfer import CatchUp
 
@@ -84,6 +84,7 @@ class RaftLog:
         on_fatal: OnFatal | None = None,
         understands: int = 1,
         rejoin: bool = False,
+        check_log: CheckLog = lambda _commands: None,
     ) -> None:
         self._node = node
         self._settings = settings or RaftSettings()
@@ -100,6 +101,7 @@ class RaftLog:
         self._peer_levels = PeerLevels(self._clock)
         self._clock_differences = ClockDifferences(self._clock, self.say)
         self._rejoin = rejoin
+        self._check_log = check_log
         self._voter_status = self._voter_status_type(node, everyone, Marker(node=node, voter=False))
         """Until the status is read from disk, this node is treated as not having joined."""
         self._membership: Membership | None = None
@@ -228,6 +230,8 @@ class RaftLog:
             rows = frozenset({self._node, *self._peers})
             marker = read_marker(journal, self._node, members=rows, has_history=has_history, rejoin=self._rejoin)
             found = recover(snapshots, journal, self._machine.restore)
+            if found is None:
+                self._check_log(commands_in(journal))
             voter_set = journal.load_voter_set(marker.members, None if found is None else found[0].joined)
             if marker.voter and not voter_set.nodes <= rows:
                 raise unlisted(journal.disk, self._node, voter_set.nodes, rows)

@@ -26,7 +26,7 @@ eligible. Messages and proposals are handled as they arrive.
 import logging
 import math
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from pysyncobj import syncobj as stock
@@ -57,6 +57,12 @@ _REGULAR: Final = 0
 _REGULAR_PREFIX: Final = bytes([_REGULAR])
 _NO_OP: Final = 1
 # `JOINED` and `COUNTS` are numbered after pysyncobj's entry types, of which only the two above are used.
+
+
+def commands_in(journal: RaftJournal) -> Iterator[bytes]:
+    """The state machine's commands in the journal, committed or not."""
+    return (command[1:] for command, _index, _term in journal[:] if command[0] == _REGULAR)
+
 
 _FROM_LEADERS: Final = frozenset({"append_entries", "snapshot_piece"})
 _FROM_VOTERS: Final = frozenset({"next_node_idx", "response_vote", "pre_vote_answer", "snapshot_got", "progress"})
