@@ -87,6 +87,12 @@ class Compaction:
         """Note that the state was replaced by this snapshot, received from a leader."""
         self._newest = snapshot
 
+    def lost(self) -> None:
+        """Replace the newest snapshot, which is unusable. The log stays, because the previous snapshot needs it."""
+        self._newest = None
+        if self.task is None:
+            self._replica.applied_bytes += self._settings.snapshot_log_bytes
+
     def end(self) -> None:
         """Change nothing from now on; a snapshot that is being written has no effect."""
         self._over = True

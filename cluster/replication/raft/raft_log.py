@@ -403,6 +403,11 @@ class RaftLog:
             self._replica.followers.caught_up(self._peers[peer], index)
             self.wake()
 
+    def snapshot_lost(self) -> None:
+        """Write a new snapshot, because the newest one is damaged or missing."""
+        assert self._compaction is not None
+        self._compaction.lost()
+
     def failed(self, error: BaseException) -> None:
         """Stop the node, because it cannot go on."""
         self._fail(error)

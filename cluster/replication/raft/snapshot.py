@@ -137,15 +137,27 @@ class Snapshots:
             )
         return snapshot, self._pieces(file, name)
 
-    def open(self, index: int) -> tuple[Snapshot, File]:
-        """Open a snapshot's file for sending; the caller closes it. Raises `SnapshotBroken` or OSError."""
-        name = _name(index)
-        file = self._disk.open(name)
-        try:
-            return self._header(file, name), file
-        except BaseException:
-            file.close()
-            raise
+    def open_newest(self) -> tuple[Snapshot, File] | None:
+        """Verify the newest snapshot, and open its file for sending; the caller closes it. None if there is none.
+
+        Raises OSError, or `SnapshotBroken` after setting the damaged file aside.
+        """
+        with self._naming:  # otherwise, a new snapshot could take the name of the damaged one before it is set aside
+            indices = self.indices()
+            if not indices:
+                return None
+            try:
+                snapshot, pieces = self.read(indices[0])
+                for _piece in pieces:
+                    pass
+            except SnapshotBroken:
+                self.set_aside(indices[0])
+                raise
+            return snapshot, self._disk.open(_name(snapshot.index))
+
+    def verify(self, index: int, file: File) -> None:
+        """Verify an open snapshot again. Raises `SnapshotBroken` or OSError."""
+        self._verified(file, _name(index))
 
     def where(self, index: int) -> str:
         """The snapshot's path, for messages."""
@@ -168,9 +180,7 @@ class Snapshots:
 
     def finish_incoming(self, file: File) -> Snapshot:
         """Verify a received snapshot, and keep it. Raises `SnapshotBroken`, OSError, `SyncFailed`."""
-        snapshot = self._header(file, _INCOMING)
-        for _piece in self._pieces(file, _INCOMING, close=False):
-            pass
+        snapshot = self._verified(file, _INCOMING)
         self._sync(file)
         self._name(_INCOMING, snapshot.index)
         return snapshot
@@ -192,6 +202,12 @@ class Snapshots:
             file.sync()
         except OSError as error:
             raise SyncFailed(f"a sync failed in {self._disk.where()}: {error}") from error
+
+    def _verified(self, file: File, name: str) -> Snapshot:
+        snapshot = self._header(file, name)
+        for _piece in self._pieces(file, name, close=False):
+            pass
+        return snapshot
 
     def _header(self, file: File, name: str) -> Snapshot:
         content = file.read(0, _HEADER.size + _CRC.size)

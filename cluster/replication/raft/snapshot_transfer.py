@@ -12,6 +12,9 @@ acknowledgement.
 The leader resends a piece that stays unanswered. It stops when it is deposed or the follower disconnects. A follower
 discards a partial snapshot when another leader starts sending one.
 
+The leader verifies the snapshot whenever a transfer starts at 0, which includes the retry after a follower has
+rejected a file. The leader sets a damaged snapshot aside, and writes a new one from the state in its memory.
+
 `send` may lose messages. File I/O runs on an executor's thread, and its results return to the event loop.
 """
 
@@ -45,6 +48,10 @@ class SnapshotTransferCallbacks(Protocol):
         """Record that this follower has installed a snapshot that ends at `index`."""
         ...
 
+    def snapshot_lost(self) -> None:
+        """Write a new snapshot, because the newest one is damaged or missing."""
+        ...
+
     def failed(self, error: BaseException) -> None:
         """Stop the node because of `error`."""
         ...
@@ -52,7 +59,7 @@ class SnapshotTransferCallbacks(Protocol):
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class _Sending:
-    """A transfer to one follower. `file` is None while it is being opened."""
+    """A transfer to one follower. `file` is None until a snapshot has been verified."""
 
     snapshot: Snapshot | None = None
     file: File | None = None
@@ -145,28 +152,46 @@ class CatchUp:
             self.forget(peer)
 
     async def _begin(self, peer: str, term: int, sending: _Sending) -> None:
-        def opened() -> tuple[Snapshot, File] | None:
-            indices = self._snapshots.indices()
-            return self._snapshots.open(indices[0]) if indices else None
-
-        found = await _on_thread(opened)
+        """Send the first piece of the newest snapshot. If that snapshot is unusable, `needed` tries again later."""
+        try:
+            found = await _on_thread(self._snapshots.open_newest)
+            problem = "there is none"
+        except SnapshotBroken as error:
+            found, problem = None, f"{error}. That file was renamed to *.broken. Check the disk"
         if found is None:
-            _log.error("%s needs a snapshot, and there is none", peer)
-            self._sending.pop(peer, None)
+            _log.error("writing a new snapshot, because %s needs one and %s", peer, problem)
+            sending.busy, sending.since_s = False, self._clock.monotonic_s()
+            self._owner.snapshot_lost()
             return
-        sending.snapshot, sending.file = found
         _log.info("sending %s the snapshot at entry %d (%d bytes)", peer, found[0].index, found[0].size)
-        await self._say(peer, term, sending)
+        sending.snapshot, sending.file = found
+        await self._say(peer, term, sending, verified=True)
 
     def _say_piece(self, peer: str, term: int, sending: _Sending) -> None:
         sending.busy = True
-        self._spawn(self._say(peer, term, sending))
+        self._spawn((self._begin if sending.file is None else self._say)(peer, term, sending))
 
-    async def _say(self, peer: str, term: int, sending: _Sending) -> None:
+    async def _say(self, peer: str, term: int, sending: _Sending, *, verified: bool = False) -> None:
+        """Send the wanted piece, or start over if the file has been damaged since it was opened."""
         snapshot, file, offset = sending.snapshot, sending.file, sending.offset
         assert snapshot is not None
         assert file is not None
-        data = await _on_thread(lambda: file.read(offset, self._piece_bytes))
+
+        def read() -> bytes:
+            data = file.read(offset, self._piece_bytes)
+            # A follower that has rejected the whole file asks for the first piece again.
+            if not data or (offset == 0 and not verified):
+                self._snapshots.verify(snapshot.index, file)
+            return data
+
+        try:
+            data = await _on_thread(read)
+        except SnapshotBroken as error:
+            _log.error("stopped sending %s a snapshot: %s", peer, error)
+            file.close()
+            sending.snapshot, sending.file, sending.offset = None, None, 0
+            await self._begin(peer, term, sending)
+            return
         sending.busy = False
         if self._sending.get(peer) is not sending or self._over:
             file.close()

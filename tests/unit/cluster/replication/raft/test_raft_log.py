@@ -890,6 +890,33 @@ def test_the_log_is_bounded_even_if_a_follower_never_finishes_its_snapshot() -> 
     alone(scenario, snapshot_log_entries=10)
 
 
+@pytest.mark.parametrize("offset", [10, 45, -1], ids=["header", "body", "trailer"])
+def test_a_leader_replaces_its_damaged_snapshot_instead_of_sending_it(
+    offset: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(node: Alone) -> None:
+        await node.lead()
+        assert node.transport.handlers is not None
+        node.transport.handlers.disconnected("n3")
+        await _log_on(node, 30)
+        disk, first_index = node.journal.disk, node.journal.first_index
+        previous, newest = (name for name in disk.names() if name.endswith(".snapshot"))
+        disk.flip(newest, offset % len(disk.content(newest)), 1)
+        node.transport.handlers.connected("n3")
+        node.hear("n3", 1, type="next_node_idx", next_node_idx=2, reset=True, success=False)
+        for _ in range(15):
+            node.acknowledge(node.journal.last_index + 1)
+            await asyncio.sleep(0.1)
+        assert not node.fatal
+        assert disk.where(newest) in caplog.text
+        piece = node.transport.said("snapshot_piece")[0]
+        assert piece["index"] == node.journal.last_index
+        assert {previous, f"{newest}.broken"} <= set(disk.names())
+        assert node.journal.first_index == first_index, "the previous snapshot remains usable"
+
+    alone(scenario, snapshot_log_entries=10)
+
+
 def test_a_state_that_cannot_be_encoded_stops_no_node(caplog: pytest.LogCaptureFixture) -> None:
     """It is the same on all of them: all would end, and at every start again."""
 

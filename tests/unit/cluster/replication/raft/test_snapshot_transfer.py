@@ -5,6 +5,8 @@ import random
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
+import pytest
+
 from outlast.cluster.lab.virtual.cluster import VirtualCluster
 from outlast.cluster.lab.virtual.disk import SimulatedDisk
 from outlast.cluster.lab.virtual.machines import Machine
@@ -43,6 +45,9 @@ class End:
 
     def caught_up(self, peer: str, index: int) -> None:
         self.caught.append((peer, index))
+
+    def snapshot_lost(self) -> None:
+        self.snapshots.write(7, 2, PIECES, {})
 
     def failed(self, error: BaseException) -> None:
         self.errors.append(error)
@@ -179,6 +184,31 @@ def test_a_snapshot_damaged_in_transit_is_discarded() -> None:
         follower.catch_up.piece("n1", await leader.next())
         leader.catch_up.got("n2", 3, await follower.next())
         await finish(leader, follower, await leader.next())
+
+    both(scenario)
+
+
+@pytest.mark.parametrize("truncated", [False, True])
+def test_a_snapshot_that_is_damaged_during_the_transfer_is_replaced(truncated: bool) -> None:
+    async def scenario(leader: End, follower: End) -> None:
+        leader.catch_up.needed("n2", 3)
+        await asyncio.sleep(0.01)
+        (name,) = leader.disk.names()
+        if truncated:
+            leader.disk._names[name].size = 1000
+        else:
+            leader.disk.flip(name, 1000, 1)
+        for _ in range(100):
+            while leader.said:
+                follower.catch_up.piece("n1", leader.said.pop(0))
+            while follower.said:
+                leader.catch_up.got("n2", 3, follower.said.pop(0))
+            if leader.caught:
+                break
+            leader.catch_up.needed("n2", 3)
+            await asyncio.sleep(0.1)
+        assert follower.state == PIECES
+        assert leader.disk.names() == [name, f"{name}.broken"]
 
     both(scenario)
 
