@@ -138,13 +138,22 @@ def _logs_in_innodb(shown: dict[str, str]) -> bool:
     return shown.get("binlog_storage_engine", "").lower() == "innodb"  # from MariaDB 12.3 on
 
 
+async def _definitions(session: Session, query: str) -> Sequence[tuple[Any, ...]]:
+    """Queries table definitions. A table that a schema change has locked has no engine and no columns.
+
+    Waiting for that lock could deadlock: the schema change may wait for a branch that this participant must finish.
+    """
+    return await session.rows(session.flavor.skipping_locked.format(query))
+
+
 async def _warn_of_replicas(session: Session, left_alone: frozenset[str]) -> None:
     """Warns about tables without a primary key: a replica scans them, and so waits for prepared branches' locks."""
-    rows = await session.rows(
-        "SELECT table_name FROM information_schema.tables AS t WHERE table_schema = DATABASE()"
+    rows = await _definitions(
+        session,
+        "SELECT table_name FROM information_schema.tables AS t WHERE table_schema = DATABASE() AND engine IS NOT NULL"
         " AND table_type = 'BASE TABLE' AND NOT EXISTS (SELECT 1 FROM information_schema.columns AS c"
         " WHERE c.table_schema = t.table_schema AND c.table_name = t.table_name AND c.column_key = 'PRI')"
-        " ORDER BY table_name"
+        " ORDER BY table_name",
     )
     keyless = [str(name) for (name,) in rows if str(name) not in left_alone]
     if keyless:
@@ -224,9 +233,10 @@ async def unfit_tables(session: Session, left_alone: frozenset[str]) -> str | No
 
     Raises the driver's errors.
     """
-    rows: Sequence[tuple[Any, ...]] = await session.rows(
+    rows = await _definitions(
+        session,
         "SELECT table_name, engine FROM information_schema.tables WHERE table_schema = DATABASE()"
-        " AND table_type = 'BASE TABLE' AND engine <> 'InnoDB' ORDER BY table_name"
+        " AND table_type = 'BASE TABLE' AND engine <> 'InnoDB' ORDER BY table_name",
     )
     wrong = [(str(name), str(engine)) for name, engine in rows if str(name) not in left_alone]
     if not wrong:

@@ -83,6 +83,8 @@ class Flavor:
     """A query for transaction ids and the open connections that began them, if `detaches` hides those elsewhere."""
     quietly: str
     """A suffix for queries of `information_schema.processlist`."""
+    skipping_locked: str
+    """Makes a query of table definitions skip the tables that a schema change has locked. Takes the query."""
 
     global_privileges: str
     kill_privilege: str
@@ -124,6 +126,8 @@ MARIADB: Final = Flavor(
     contended_locks="SELECT lock_trx_id, lock_table, lock_mode, lock_type FROM information_schema.innodb_locks",
     prepared_by=None,
     quietly="",
+    # Each skipped table causes a warning, and the driver logs the warnings of only the last statement.
+    skipping_locked="SET STATEMENT lock_wait_timeout = 0 FOR {}; DO 0",
     global_privileges="PROCESS",
     kill_privilege="CONNECTION ADMIN",
     semi_sync_source="rpl_semi_sync_master",
@@ -170,6 +174,7 @@ MYSQL: Final = Flavor(
     # The table is deprecated, but its successor is empty if the Performance Schema is off. The driver fetches and logs
     # the warnings of only the last statement.
     quietly="; DO 0",
+    skipping_locked="{}",  # the data dictionary is read without locks
     global_privileges="PROCESS, XA_RECOVER_ADMIN",
     kill_privilege="CONNECTION_ADMIN",
     semi_sync_source="rpl_semi_sync_source",
