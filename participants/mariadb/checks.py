@@ -11,11 +11,11 @@ from typing import Any, Final
 import asyncmy.errors
 
 from ..lost_tables import report_created
-from ..manager import Unavailable
+from ..manager import BranchId, Unavailable
 from ..operations import Refuse
 from ..prepared.database import Misconfigured
 from .dialect import TABLES, first_column
-from .errors import ACCESS_DENIED, HELD, INTERRUPTED, LOST, XA_FAILED, code_of, said
+from .errors import ACCESS_DENIED, HELD, INTERRUPTED, LOST, NOT_ROLLED_BACK, XA_FAILED, code_of, said
 from .flavor import flavor_of
 from .session import ONLY_READS, Session
 
@@ -286,6 +286,24 @@ class Fitness:
             self._unfit = "unfit_server: a crash could lose prepared branches"
         if tables is not None:
             self._unfit = "unfit_tables: some tables cannot be rolled back"
+
+    async def check_rollback(self, session: Session, key: BranchId) -> None:
+        """Raises an alarm if the session's last statement was a rollback that left changes behind.
+
+        A table may have been created or converted since the last check, so the next branch checks again. Raises the
+        driver's errors.
+        """
+        if not session.warned or all(code != NOT_ROLLED_BACK for _, code, _ in await session.rows("SHOW WARNINGS")):
+            return
+        self._due_s = 0.0
+        # MariaDB gives the same warning for a procedure's temporary table, which is harmless.
+        if not any(int(n) for _, n in await session.rows("SHOW SESSION STATUS LIKE 'Com_create_temporary_table'")):
+            _log.error(
+                "ALARM: branch %s of %s was rolled back, but its changes to a table that does not use InnoDB remain: "
+                "correct the data, and run ALTER TABLE ... ENGINE = InnoDB",
+                key.branch,
+                key.gid,
+            )
 
     def require(self) -> None:
         """Raises `Refuse` if the last check failed, and makes the next branch check again."""

@@ -88,7 +88,9 @@ class MariaDbDatabase(PreparedDatabase):
         )
         self._work = Work(address.database, operations, settings, runner)
         self._owners = Owners(self.connections.connect)
-        self._decisions = Decisions(self.connections, self._kept, self._owners, self._ours, self._replicas.require)
+        self._decisions = Decisions(
+            self.connections, self._kept, self._owners, self._ours, self._replicas.require, fitness=self._fitness
+        )
         self._fenced = Batcher(self._at_work)
         transactions = MariaDbTransactions(self.connections, words, runner, settings)
         super().__init__(words, operations, settings, self.connections, transactions)

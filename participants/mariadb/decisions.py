@@ -17,6 +17,7 @@ from outlast.coordinator.protocol.messages import Gid
 
 from ..manager import BranchId, Unavailable
 from ..prepared.connection_queue import Rank
+from .checks import Fitness
 from .connections import Connections
 from .errors import (
     LOCK_TIMEOUT,
@@ -66,8 +67,10 @@ class Decisions:
         owners: Owners,
         held: Callable[[Rank], Awaitable[Mapping[BranchId, Held]]],
         require_replicas: Callable[[], None],
+        *,
+        fitness: Fitness,
     ) -> None:
-        self._require_replicas = require_replicas
+        self._require_replicas, self._fitness = require_replicas, fitness
         self._connections, self._kept, self._owners, self._held = connections, kept, owners, held
 
     async def commit(self, gid: Gid, branch: str) -> bool:
@@ -100,6 +103,7 @@ class Decisions:
             return False
         try:
             await kept.session.script(*kept.session.flavor.before_decision, f"{verb} {kept.xid.sql}")
+            await self._fitness.check_rollback(kept.session, key)
         except (asyncmy.errors.MySQLError, *LOST) as error:
             if is_loss(error):
                 return False

@@ -27,6 +27,8 @@ STATEMENT_TIMEOUT: Final = 1969
 INTERRUPTED: Final = 1317
 NO_SUCH_THREAD: Final = 1094
 NO_SUCH_TABLE: Final = 1146
+NOT_ROLLED_BACK: Final = 1196
+"""A warning: the transaction has changed a table that cannot be rolled back."""
 NO_SAVEPOINT: Final = 1305
 NO_SUCH_XID: Final = 1397
 WRONG_STATE: Final = 1399

@@ -127,7 +127,7 @@ class _Plain:
 
     async def roll_back(self, session: Session) -> None:
         """Rolls back the transaction."""
-        await session.script("ROLLBACK", _no_idle_timeout(session))
+        await session.script(_no_idle_timeout(session), "ROLLBACK")
 
 
 def _no_idle_timeout(session: Session) -> str:

@@ -47,7 +47,7 @@ class Transaction(Protocol):
         ...
 
     async def roll_back(self, session: Session) -> None:
-        """Rolls back the transaction, which the server may already have done."""
+        """Rolls back the transaction, which the server may already have done. The rollback is the last statement."""
         ...
 
 
@@ -136,9 +136,9 @@ class Runner:
             raise
         except Refuse as error:
             refuse = error
-            await self._roll_back(session, transaction)
+            await self._roll_back(session, transaction, key)
         except KeyTaken:
-            await self._roll_back(session, transaction)
+            await self._roll_back(session, transaction, key)
             raise
         except BaseException:
             session.close()
@@ -180,12 +180,13 @@ class Runner:
         if session.closed:
             await self._connections.end(session.id)
 
-    async def _roll_back(self, session: Session, transaction: Transaction) -> None:
+    async def _roll_back(self, session: Session, transaction: Transaction, key: BranchId) -> None:
         """Rolls back the transaction, and closes the connection if the rollback is uncertain."""
         if session.closed:
             return
         try:
             await transaction.roll_back(session)
+            await self._fitness.check_rollback(session, key)
         except (asyncmy.errors.MySQLError, *LOST) as error:
             _log.info("closed a connection because a refused branch could not be rolled back: %s", said(error))
             session.close()

@@ -4,10 +4,11 @@ import asyncio
 
 import pytest
 
-from outlast.coordinator.protocol.messages import Prepared
-from tests.support.mariadb import innodb_shows
+from outlast.coordinator.protocol.messages import Prepared, Refused
+from tests.support.mariadb import innodb_shows, only_on
 from tests.support.mariadb_bench import emptied, insist, stocked
 from tests.support.prepared_contract import acked
+from tests.support.step_contract import do
 from tests.support.world import eventually
 
 pytest_plugins = ["tests.support.mariadb_fixtures"]
@@ -45,3 +46,34 @@ async def test_a_participant_starts_and_commits_while_a_migration_waits_for_its_
     await altering
     await migration.close()
     assert await bench.sql("SELECT balance, note FROM account WHERE name = 'bob'") == [(99, None)]
+
+
+@pytest.mark.parametrize("ending", ["aborted", "refused", "refused_step"])
+async def test_a_rollback_that_leaves_changes_raises_an_alarm_and_stops_new_branches(bench, caplog, ending):
+    await bench.sql("ALTER TABLE account ENGINE = MyISAM")
+    gid, pay = bench.gid(), "UPDATE account SET balance = balance - 1 WHERE name = 'ann'"
+    failing = [pay, "INSERT INTO account VALUES ('bob', 0)"]
+    if ending == "aborted":
+        assert isinstance(await bench.prepare(gid, op="sql", statements=[pay]), Prepared)
+        assert await bench.abort(gid) == acked(gid)
+    elif ending == "refused":
+        assert isinstance(await bench.prepare(gid, op="sql", statements=failing), Refused)
+    else:
+        assert isinstance(await do(bench, gid, op="sql", statements=failing), Refused)
+    retry = await bench.prepare(bench.gid(), op="sql", statements=[pay])
+    assert isinstance(retry, Refused)
+    assert retry.reason.startswith("unfit_tables")
+    assert caplog.text.count("was rolled back, but") == 1
+    assert f"ALARM: branch b of {gid} was rolled back, but" in caplog.text
+    assert await bench.balance("ann") == 99
+    await bench.sql("ALTER TABLE account ENGINE = InnoDB")
+
+
+@only_on("mariadb")
+async def test_rolling_back_a_temporary_table_raises_no_alarm(bench, caplog):
+    await bench.sql(
+        "CREATE PROCEDURE scratch() BEGIN CREATE TEMPORARY TABLE t(i int) ENGINE=MEMORY; INSERT INTO t VALUES (1); END"
+    )
+    assert isinstance(await bench.prepare(gid := bench.gid(), op="sql", statements=["CALL scratch()"]), Prepared)
+    assert await bench.abort(gid) == acked(gid)
+    assert "ALARM" not in caplog.text
