@@ -15,7 +15,17 @@ from ..manager import BranchId, Unavailable
 from ..operations import Refuse
 from ..prepared.database import Misconfigured
 from .dialect import TABLES, first_column
-from .errors import ACCESS_DENIED, HELD, INTERRUPTED, LOST, NOT_ROLLED_BACK, XA_FAILED, code_of, said
+from .errors import (
+    ACCESS_DENIED,
+    HELD,
+    INTERRUPTED,
+    LOST,
+    NOT_ROLLED_BACK,
+    TEMPORARY_TABLE_CREATED,
+    XA_FAILED,
+    code_of,
+    said,
+)
 from .flavor import flavor_of
 from .session import ONLY_READS, Session
 
@@ -293,10 +303,14 @@ class Fitness:
         A table may have been created or converted since the last check, so the next branch checks again. Raises the
         driver's errors.
         """
-        if not session.warned or all(code != NOT_ROLLED_BACK for _, code, _ in await session.rows("SHOW WARNINGS")):
+        warnings = {code for _, code, _ in await session.rows("SHOW WARNINGS")} if session.warned else set()
+        if NOT_ROLLED_BACK not in warnings:
             return
         self._due_s = 0.0
-        # MariaDB gives the same warning for a procedure's temporary table, which is harmless.
+        # A procedure's temporary table causes the same warning, but is harmless. MySQL adds a second warning for such a
+        # table, and MariaDB counts it.
+        if TEMPORARY_TABLE_CREATED in warnings:
+            return
         if not any(int(n) for _, n in await session.rows("SHOW SESSION STATUS LIKE 'Com_create_temporary_table'")):
             _log.error(
                 "ALARM: branch %s of %s was rolled back, but its changes to a table that does not use InnoDB remain: "

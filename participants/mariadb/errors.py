@@ -29,6 +29,8 @@ NO_SUCH_THREAD: Final = 1094
 NO_SUCH_TABLE: Final = 1146
 NOT_ROLLED_BACK: Final = 1196
 """A warning: the transaction has changed a table that cannot be rolled back."""
+TEMPORARY_TABLE_CREATED: Final = 1751
+"""A warning of MySQL: the creation of a temporary table could not be rolled back."""
 NO_SAVEPOINT: Final = 1305
 NO_SUCH_XID: Final = 1397
 WRONG_STATE: Final = 1399

@@ -77,3 +77,16 @@ async def test_rolling_back_a_temporary_table_raises_no_alarm(bench, caplog):
     assert isinstance(await bench.prepare(gid := bench.gid(), op="sql", statements=["CALL scratch()"]), Prepared)
     assert await bench.abort(gid) == acked(gid)
     assert "ALARM" not in caplog.text
+
+
+@pytest.mark.parametrize("end", ["", "DROP TEMPORARY TABLE t;"], ids=["kept", "dropped"])
+async def test_a_refused_step_that_used_a_temporary_table_raises_no_alarm(bench, caplog, end):
+    await bench.sql(
+        "CREATE PROCEDURE scratch() BEGIN"
+        f" CREATE TEMPORARY TABLE t(i int) ENGINE=MEMORY; INSERT INTO t VALUES (1); {end} END"
+    )
+    failing = ["CALL scratch()", "INSERT INTO account VALUES ('bob', 0)"]
+    refused = await do(bench, bench.gid(), op="sql", statements=failing)
+    assert isinstance(refused, Refused)
+    assert refused.reason.startswith("constraint")
+    assert "ALARM" not in caplog.text
