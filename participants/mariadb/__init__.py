@@ -12,6 +12,7 @@ servers; where this package says MariaDB, it also means MySQL, except for what `
     work                prepares branches
     local_transactions  commits the work of saga steps and TCC reservations
     decisions           commits or rolls back prepared branches
+    copies              raises an alarm when a late commit may be missing from a copy of a table
     connections         the connection pools of one database
     pool                one connection pool
     dsn                 parses the DSN

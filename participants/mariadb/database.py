@@ -88,8 +88,15 @@ class MariaDbDatabase(PreparedDatabase):
         )
         self._work = Work(address.database, operations, settings, runner)
         self._owners = Owners(self.connections.connect)
+        self._inherited: set[BranchId] = set()
         self._decisions = Decisions(
-            self.connections, self._kept, self._owners, self._ours, self._replicas.require, fitness=self._fitness
+            self.connections,
+            self._kept,
+            self._owners,
+            self._ours,
+            self._replicas.require,
+            fitness=self._fitness,
+            inherited=self._inherited,
         )
         self._fenced = Batcher(self._at_work)
         transactions = MariaDbTransactions(self.connections, words, runner, settings)
@@ -99,6 +106,7 @@ class MariaDbDatabase(PreparedDatabase):
         """Connects, checks the server, and creates missing tables. Raises `Misconfigured` or `Unavailable`."""
         await self.connections.open()
         async with self.connections.borrow("could not check for replicas", Rank.LISTING) as session:
+            self._inherited.update(await self._list(session))
             await self._replicas.look(session)
             if not self._replicas.are_waited_for:  # otherwise the write in `is_decided` might wait for a replica
                 await self._restarts.is_decided(session)

@@ -8,7 +8,8 @@ branch's XA name contains the owner's connection id.
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
+from contextlib import nullcontext
 from typing import Final, NamedTuple
 
 import asyncmy.errors
@@ -19,6 +20,7 @@ from ..manager import BranchId, Unavailable
 from ..prepared.connection_queue import Rank
 from .checks import Fitness
 from .connections import Connections
+from .copies import watching_for_copies
 from .errors import (
     LOCK_TIMEOUT,
     LOST,
@@ -39,6 +41,8 @@ GRACE_S: Final = 1.0
 """How long an application that has prepared a branch may take to disconnect by itself."""
 
 _GONE_WITHIN_S: Final = 5.0
+_LATE_S: Final = 1.0
+"""A commit is late if the branch has been known for this long. Only late commits pay for `watching_for_copies`."""
 _POLL_S: Final = 0.005
 _RANKS: Final = {"XA COMMIT": Rank.COMMIT, "XA ROLLBACK": Rank.ROLL_BACK}
 
@@ -58,6 +62,7 @@ class Decisions:
     """Carries out the coordinator's decisions. `held` lists the branches that are currently prepared.
 
     require_replicas: raises `Unavailable` while commits wait for a replica that does not answer.
+    inherited: the branches that were already prepared when the participant started. Their commits are always late.
     """
 
     def __init__(
@@ -69,8 +74,9 @@ class Decisions:
         require_replicas: Callable[[], None],
         *,
         fitness: Fitness,
+        inherited: Container[BranchId],
     ) -> None:
-        self._require_replicas, self._fitness = require_replicas, fitness
+        self._require_replicas, self._fitness, self._inherited = require_replicas, fitness, inherited
         self._connections, self._kept, self._owners, self._held = connections, kept, owners, held
 
     async def commit(self, gid: Gid, branch: str) -> bool:
@@ -123,12 +129,17 @@ class Decisions:
         return True
 
     async def _finish_orphan(self, verb: str, gid: Gid, branch: str, held: Held) -> None:
+        key = BranchId(str(gid), branch)
+        late = key in self._inherited or time.time() - self._kept.seen_at(key) > _LATE_S
         if self._connections.flavor.detaches:
             await self._detached(held, _RANKS[verb])
         else:
             await self._owner_gone(held, _RANKS[verb])
         what = f"{verb} {held.xid.sql}" + ("" if held.format_id == 1 else f",{held.format_id}")
-        async with self._connections.borrow(what, _RANKS[verb]) as session:
+        async with (
+            self._connections.borrow(what, _RANKS[verb]) as session,
+            watching_for_copies(session, gid, branch) if late and verb == "XA COMMIT" else nullcontext(),
+        ):
             await session.script(*session.flavor.before_decision, what)
             if verb == "XA COMMIT":
                 await self._show_marker(session, gid, branch, what)

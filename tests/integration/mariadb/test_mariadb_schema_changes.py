@@ -1,12 +1,14 @@
 """Schema changes under a participant on MariaDB or MySQL."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
 from outlast.coordinator.protocol.messages import Prepared, Refused
+from outlast.participants.mariadb import decisions
 from tests.support.mariadb import innodb_shows, only_on
-from tests.support.mariadb_bench import emptied, insist, stocked
+from tests.support.mariadb_bench import documented_user, emptied, insist, stocked
 from tests.support.prepared_contract import acked
 from tests.support.step_contract import do
 from tests.support.world import eventually
@@ -21,14 +23,23 @@ async def bench(each_server, each_database):
     await emptied(bench)
 
 
-async def test_a_participant_starts_and_commits_while_a_migration_waits_for_its_branch(bench):
-    assert isinstance(await bench.prepare(gid := bench.gid(), op="pay", account="bob", amount=1), Prepared)
+async def prepare_and_stop(bench):
+    """Leaves a prepared branch without a connection, and returns its gid."""
+    gid = bench.gid()
+    assert isinstance(await bench.prepare(gid, op="pay", account="bob", amount=1), Prepared)
     await bench.stop()
-    migration = await bench.connect()
 
     async def owner_is_gone():
-        others = f"db = DATABASE() AND id NOT IN (CONNECTION_ID(), {migration.id})"
+        others = "db = DATABASE() AND id <> CONNECTION_ID()"
         return not await bench.sql(f"SELECT 1 FROM information_schema.processlist WHERE {others}")
+
+    await eventually(owner_is_gone, "the participant's connections are closed")
+    return gid
+
+
+async def start_and_commit_during(bench, gid, *statements):
+    """Starts the participant and commits the branch, while the last of the statements waits for the branch."""
+    migration = await bench.connect()
 
     async def migration_waits():
         if bench.server.kind == "mariadb":  # the branch has lost its metadata lock, but not InnoDB's table lock
@@ -36,16 +47,69 @@ async def test_a_participant_starts_and_commits_while_a_migration_waits_for_its_
         waits = f"id = {migration.id} AND state = 'Waiting for table metadata lock'"
         return await bench.sql(f"SELECT 1 FROM information_schema.processlist WHERE {waits}")
 
-    await eventually(owner_is_gone, "the participant's connections are closed")
-    altering = asyncio.create_task(
-        migration.run("SET innodb_lock_wait_timeout = 3600", "ALTER TABLE account ADD note text")
-    )
+    altering = asyncio.create_task(migration.run("SET innodb_lock_wait_timeout = 3600", *statements))
     await eventually(migration_waits, "the migration waits for the branch")
     await bench.start()
     assert await insist(bench.commit, gid) == acked(gid)
     await altering
     await migration.close()
+
+
+async def test_a_participant_starts_and_commits_while_a_migration_waits_for_its_branch(bench, caplog):
+    await start_and_commit_during(bench, await prepare_and_stop(bench), "ALTER TABLE account ADD note text")
     assert await bench.sql("SELECT balance, note FROM account WHERE name = 'bob'") == [(99, None)]
+    assert "ALARM" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "swap", ["RENAME /* swap */ TABLE account TO old", "ALTER TABLE account RENAME TO old", "DROP TABLE account"]
+)
+async def test_a_commit_into_a_table_that_is_being_replaced_raises_an_alarm(bench, caplog, swap):
+    bench.user = await documented_user(bench)
+    gid = await prepare_and_stop(bench)
+    copy = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED", "INSERT INTO copy SELECT * FROM account"
+    await start_and_commit_during(bench, gid, "CREATE TABLE copy LIKE account", *copy, swap)
+    await bench.sql("RENAME TABLE copy TO account")
+    assert await bench.balance("bob") == 100
+    assert f"ALARM: branch b of {gid} has committed, but its changes may be lost" in caplog.text
+
+
+@only_on("mariadb")
+@pytest.mark.parametrize("missed", [False, True])
+async def test_a_trigger_raises_an_alarm_only_if_it_is_newer_than_the_branch(bench, caplog, missed):
+    bench.user = await documented_user(bench)
+    trigger = "CREATE OR REPLACE TRIGGER mirror AFTER UPDATE ON account FOR EACH ROW DO 0"
+    await bench.sql(trigger)
+    gid = await prepare_and_stop(bench)
+    if missed:
+        await bench.sql("DO SLEEP(0.02)", trigger)  # MariaDB records a trigger's time in hundredths of a second
+    await bench.start()
+    assert await insist(bench.commit, gid) == acked(gid)
+    assert ("trigger mirror on table account was created after" in caplog.text) == missed
+
+
+@only_on("mariadb")
+async def test_binary_data_in_another_statement_does_not_prevent_a_late_commit(bench):
+    gid = await prepare_and_stop(bench)
+    await bench.start()
+    other = await bench.connect()
+    waiting = asyncio.create_task(other.raw.query(b"UPDATE account SET balance = LENGTH(_binary'\xed\xa0\x80')"))
+    running = f"SELECT 1 FROM information_schema.processlist WHERE id = {other.id} AND info IS NOT NULL"
+    await eventually(lambda: bench.sql(running), "the statement waits for the branch")
+    assert await insist(bench.commit, gid) == acked(gid)
+    await waiting
+    await other.close()
+
+
+async def test_only_a_late_commit_of_an_application_branch_looks_for_copies(bench, monkeypatch):
+    watching = Mock(wraps=decisions.watching_for_copies)
+    monkeypatch.setattr(decisions, "watching_for_copies", watching)
+    for late_s, looks in [(3600, False), (0, True)]:
+        monkeypatch.setattr(decisions, "_LATE_S", late_s)
+        await bench.enlist(gid := bench.gid(), "b", "bob", 1)
+        await bench.manager.in_doubt()
+        assert await insist(bench.commit, gid) == acked(gid)
+        assert watching.called == looks
 
 
 @pytest.mark.parametrize("ending", ["aborted", "refused", "refused_step"])
