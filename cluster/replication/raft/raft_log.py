@@ -403,6 +403,11 @@ class RaftLog:
             self._replica.followers.caught_up(self._peers[peer], index)
             self.wake()
 
+    def first_index(self) -> int:
+        """The index at which this node's log begins."""
+        assert self._journal is not None
+        return self._journal.first_index
+
     def snapshot_lost(self) -> None:
         """Write a new snapshot, because the newest one is damaged or missing."""
         assert self._compaction is not None

@@ -62,7 +62,7 @@ Restore = Callable[[Iterable[bytes]], Callable[[], object]]
 
 
 class SnapshotBroken(Exception):
-    """The file is damaged; the message names it."""
+    """The file is damaged or missing; the message names it."""
 
 
 class SnapshotsLost(CannotStart):
@@ -96,6 +96,11 @@ class Snapshots:
         """The last index of each snapshot, newest first."""
         found = [_NAME.fullmatch(name) for name in self._disk.names()]
         return sorted((int(match[1], 16) for match in found if match is not None), reverse=True)
+
+    def indices_set_aside(self) -> list[int]:
+        """The last index of each snapshot that was set aside as damaged."""
+        found = [_NAME.fullmatch(name.removesuffix(_BROKEN)) for name in self._disk.names() if name.endswith(_BROKEN)]
+        return sorted(int(match[1], 16) for match in found if match is not None)
 
     def write(self, index: int, term: int, pieces: Iterable[bytes], joined: Mapping[str, Incarnation]) -> Snapshot:
         """Write a snapshot durably.
@@ -137,23 +142,26 @@ class Snapshots:
             )
         return snapshot, self._pieces(file, name)
 
-    def open_newest(self) -> tuple[Snapshot, File] | None:
-        """Verify the newest snapshot, and open its file for sending; the caller closes it. None if there is none.
+    def open_newest(self, first_index: int) -> tuple[Snapshot, File]:
+        """Verify the newest snapshot, and open its file for sending; the caller closes it.
 
-        Raises OSError, or `SnapshotBroken` after setting the damaged file aside.
+        The snapshot must end at `first_index` or later, so that a follower can continue with the log. Raises OSError,
+        or `SnapshotBroken` if there is no such snapshot or it is damaged. A damaged file is set aside.
         """
         with self._naming:  # otherwise, a new snapshot could take the name of the damaged one before it is set aside
             indices = self.indices()
-            if not indices:
-                return None
+            if not indices or indices[0] < first_index:
+                raise SnapshotBroken(f"a snapshot of entry {first_index} or later is missing from {self._disk.where()}")
             try:
                 snapshot, pieces = self.read(indices[0])
                 for _piece in pieces:
                     pass
-            except SnapshotBroken:
+                return snapshot, self._disk.open(_name(snapshot.index))
+            except FileNotFoundError as error:
+                raise SnapshotBroken(f"{self.where(indices[0])} was deleted") from error
+            except SnapshotBroken as error:
                 self.set_aside(indices[0])
-                raise
-            return snapshot, self._disk.open(_name(snapshot.index))
+                raise SnapshotBroken(f"{error}. That file was renamed to *{_BROKEN}. Check the disk") from error
 
     def verify(self, index: int, file: File) -> None:
         """Verify an open snapshot again. Raises `SnapshotBroken` or OSError."""
@@ -311,9 +319,12 @@ def newest_readable(snapshots: Snapshots, first_index: int, restore: Restore) ->
     Raises `CannotStart` or OSError if the fault lies with the software, the configuration or the file's permissions.
     """
     search = Search()
+    for index in snapshots.indices_set_aside():
+        if index >= first_index:
+            search.problems.append(f"{snapshots.where(index)} was found to be damaged, and renamed to *{_BROKEN}")
     for index in snapshots.indices():
         if index < first_index:
-            search.problems.append(f"the log begins after entry {index}")
+            search.problems.append(f"{snapshots.where(index)} is too old, because the log begins after entry {index}")
             continue
         try:
             snapshot, pieces = snapshots.read(index)

@@ -13,7 +13,8 @@ The leader resends a piece that stays unanswered. It stops when it is deposed or
 discards a partial snapshot when another leader starts sending one.
 
 The leader verifies the snapshot whenever a transfer starts at 0, which includes the retry after a follower has
-rejected a file. The leader sets a damaged snapshot aside, and writes a new one from the state in its memory.
+rejected a file. The leader sets a damaged snapshot aside, and writes a new one from the state in its memory. It
+also writes a new one if the newest file ends before the log begins, which means that a later snapshot is missing.
 
 `send` may lose messages. File I/O runs on an executor's thread, and its results return to the event loop.
 """
@@ -22,6 +23,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Protocol
 
 from ..clock import Clock
@@ -46,6 +48,10 @@ class SnapshotTransferCallbacks(Protocol):
 
     def caught_up(self, peer: str, index: int) -> None:
         """Record that this follower has installed a snapshot that ends at `index`."""
+        ...
+
+    def first_index(self) -> int:
+        """The index at which this node's log begins."""
         ...
 
     def snapshot_lost(self) -> None:
@@ -154,12 +160,9 @@ class CatchUp:
     async def _begin(self, peer: str, term: int, sending: _Sending) -> None:
         """Send the first piece of the newest snapshot. If that snapshot is unusable, `needed` tries again later."""
         try:
-            found = await _on_thread(self._snapshots.open_newest)
-            problem = "there is none"
+            found = await _on_thread(partial(self._snapshots.open_newest, self._owner.first_index()))
         except SnapshotBroken as error:
-            found, problem = None, f"{error}. That file was renamed to *.broken. Check the disk"
-        if found is None:
-            _log.error("writing a new snapshot, because %s needs one and %s", peer, problem)
+            _log.error("writing a new snapshot, because %s needs one and %s", peer, error)
             sending.busy, sending.since_s = False, self._clock.monotonic_s()
             self._owner.snapshot_lost()
             return

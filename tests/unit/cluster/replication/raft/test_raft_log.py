@@ -20,6 +20,7 @@ from outlast.cluster.replication.raft import replica as raft
 from outlast.cluster.replication.raft.guard import LogDiverged
 from outlast.cluster.replication.raft.raft_journal import RaftJournal
 from outlast.cluster.replication.raft.raft_log import RaftLog
+from outlast.cluster.replication.raft.snapshot import Snapshots
 from outlast.cluster.replication.settings import RaftSettings
 from outlast.cluster.replication.storage.journal import JournalSettings
 from outlast.cluster.replication.storage.segments import SegmentSettings
@@ -913,6 +914,30 @@ def test_a_leader_replaces_its_damaged_snapshot_instead_of_sending_it(
         assert piece["index"] == node.journal.last_index
         assert {previous, f"{newest}.broken"} <= set(disk.names())
         assert node.journal.first_index == first_index, "the previous snapshot remains usable"
+
+    alone(scenario, snapshot_log_entries=10)
+
+
+def test_a_leader_writes_a_new_snapshot_if_the_remaining_one_ends_before_its_log(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def scenario(node: Alone) -> None:
+        await node.lead()
+        assert node.transport.handlers is not None
+        node.transport.handlers.disconnected("n3")
+        await _log_on(node, 30)
+        disk, first_index = node.journal.disk, node.journal.first_index
+        for name in [name for name in disk.names() if name.endswith(".snapshot")]:
+            disk.unlink(name)
+        Snapshots(disk).write(first_index - 1, 1, [b"from before the node received a snapshot"], {})
+        node.transport.handlers.connected("n3")
+        node.hear("n3", 1, type="next_node_idx", next_node_idx=2, reset=True, success=False)
+        for _ in range(15):
+            node.acknowledge(node.journal.last_index + 1)
+            await asyncio.sleep(0.1)
+        assert not node.fatal
+        assert node.transport.said("snapshot_piece")[0]["index"] == node.journal.last_index
+        assert f"a snapshot of entry {first_index} or later is missing from {disk.where()}" in caplog.text
 
     alone(scenario, snapshot_log_entries=10)
 

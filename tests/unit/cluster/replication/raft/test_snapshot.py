@@ -3,6 +3,7 @@
 import errno
 import random
 from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 
 import pytest
 
@@ -10,6 +11,7 @@ from outlast.cluster.lab.virtual.disk import SimulatedDisk
 from outlast.cluster.replication.log import CannotStart, NeedsNewer
 from outlast.cluster.replication.raft.raft_journal import RaftJournal
 from outlast.cluster.replication.raft.snapshot import Snapshot, SnapshotBroken, Snapshots, SnapshotsLost, recover
+from outlast.cluster.replication.storage.disk import RealDisk
 from outlast.cluster.replication.storage.segments import SyncFailed
 from outlast.cluster.replication.voters.voter_status import Incarnation
 from tests.simulation.pumps import instant_journal
@@ -273,6 +275,28 @@ def test_a_compacted_log_without_a_snapshot_is_refused_with_advice(snapshots: Sn
     snapshots.write(3, 1, [b"three"], {})
     with pytest.raises(SnapshotsLost, match="the log begins after entry 3"):
         recover(snapshots, journal, restored([]))
+
+
+def test_a_refused_start_names_the_snapshot_that_was_set_aside(snapshots: Snapshots, disk: SimulatedDisk) -> None:
+    journal = log_of(disk, 12)
+    for index in (3, 6):
+        snapshots.write(index, 1, [b"state"], {})
+        snapshots.set_aside(index)
+    journal.move_base(6)
+    with pytest.raises(SnapshotsLost, match=f"{name(6)} was found to be damaged") as raised:
+        recover(snapshots, journal, restored([]))
+    assert name(3) not in str(raised.value)
+
+
+def test_a_snapshot_that_is_deleted_while_it_is_verified_counts_as_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    snapshots = Snapshots(RealDisk(tmp_path))
+    snapshots.write(6, 1, PIECES, {})
+    opened = snapshots.read(6)
+    monkeypatch.setattr(snapshots, "read", lambda index: snapshots.drop(index) or opened)
+    with pytest.raises(SnapshotBroken, match=f"{name(6)} was deleted"):
+        snapshots.open_newest(6)
 
 
 def test_a_snapshot_without_a_log_is_refused(snapshots: Snapshots, disk: SimulatedDisk) -> None:

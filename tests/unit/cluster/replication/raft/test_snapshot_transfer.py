@@ -46,6 +46,9 @@ class End:
     def caught_up(self, peer: str, index: int) -> None:
         self.caught.append((peer, index))
 
+    def first_index(self) -> int:
+        return 7
+
     def snapshot_lost(self) -> None:
         self.snapshots.write(7, 2, PIECES, {})
 
