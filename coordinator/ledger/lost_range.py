@@ -7,7 +7,8 @@ giving false answers.
 **Epochs.** Epochs are Raft terms, and a new cluster starts at term 1. The ledger therefore has a base: epoch = base +
 term. A restore sets the base far above the backup's epoch and the epochs that participants report, and thus above every
 epoch that a lost cluster can have reached. No gid is issued twice, and participants do not mistake the new leader for
-an old one.
+an old one. If the cluster's generation shows that other restores followed the backup, the base also lies above the
+epochs that those can have used, in case no participant responds.
 
 **The range.** Between the oldest undecided transaction in the backup and the base, a gid that is not in the table may
 have existed and committed. Nothing is presumed about it. Queries get "not known yet" until the participants reveal the
@@ -34,6 +35,9 @@ EPOCH_MARGIN: Final = 100_000
 
 EPOCH_MAX: Final = 9_999_999
 """The highest epoch: a gid has room for seven digits."""
+
+_RESTORES_ASSUMED_MAX: Final = 10
+"""Limits the epochs that a restore skips, because an operator may raise the generation by far more than one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,6 +82,14 @@ def base_above(*epochs: int) -> int | None:
     """The epoch base for a restore, above all these epochs; None if it would no longer fit into a gid."""
     base = max(epochs) + EPOCH_MARGIN
     return base if base + EPOCH_MARGIN <= EPOCH_MAX else None
+
+
+def epoch_after_restores(epoch: int, restores: int) -> int:
+    """The epoch base of a cluster that had reached `epoch`, and was then restored this many times.
+
+    The result is limited so that it leaves room for one more restore.
+    """
+    return min(epoch + min(restores, _RESTORES_ASSUMED_MAX) * EPOCH_MARGIN, EPOCH_MAX - 2 * EPOCH_MARGIN)
 
 
 def last_of(epoch: int) -> int:

@@ -80,6 +80,7 @@ class NameCheck:
     def __init__(
         self, config: NodeConfig, ledger: Ledger, leadership: OwnLeadership, questions: ParticipantQueries
     ) -> None:
+        self._generation = config.generation
         self._is_restored = config.generation > 1
         """Also true while the cluster waits for its backup."""
         self._ledger = ledger
@@ -96,19 +97,29 @@ class NameCheck:
 
     async def highest_epoch(self, participants: Iterable[Participant]) -> int:
         """The highest epoch of this cluster's name that these participants report in time; 0 if there is none."""
-        highest = 0
+        asked = list(participants)
+        highest, silent = 0, {participant.name for participant in asked}
 
         async def ask(participant: Participant) -> None:
             nonlocal highest
-            with contextlib.suppress(NoAnswer):  # reconciliation reports a participant that does not respond
+            with contextlib.suppress(NoAnswer):  # reconciliation reports why the participant does not respond
                 body = await self._questions.get(participant, f"/branches?gid={Gid(self._ledger.cluster, 1, 0)}")
+                silent.discard(participant.name)
                 epoch = whole(body.get("epoch")) or 0
                 if base_above(epoch) is not None:  # one faulty participant must not make the restore impossible
                     highest = max(highest, epoch)
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RESTORE_WAIT_S):
-                await asyncio.gather(*map(ask, participants))
+                await asyncio.gather(*map(ask, asked))
+        if silent:
+            _log.warning(
+                "restoring without the highest epoch of %s (no response). That is safe unless an earlier restore also "
+                "used generation %d. If one did, stop all nodes before starting the participants, raise the "
+                "generation, and restore again: this cluster could abort that one's commits (`outlast help BACKUP`)",
+                ", ".join(sorted(silent)),
+                self._generation,
+            )
         return highest
 
     async def require_unused(self, names: Iterable[str]) -> None:

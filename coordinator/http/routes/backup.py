@@ -35,7 +35,7 @@ from ...errors import (
     Unprocessable,
 )
 from ...ledger.backup_file import CopyBroken, CopyHeader, CopyReader, cut, written
-from ...ledger.lost_range import base_above
+from ...ledger.lost_range import base_above, epoch_after_restores
 from ...ledger.verdicts import Applied, Verdict
 from ...protocol.entries import CopyInstalled, CopyPiece
 from ...reading.json_text import json_bytes
@@ -165,7 +165,9 @@ class BackupRoutes(RouteGroup):
             header, trailer = _checked(reader.end)
             while under_way:
                 await _staged(under_way.popleft())
-            base = base_above(header.epoch, self._ledger.epoch, above, await self._highest_epoch())
+            # Each generation between the backup's and this one began with a restore that the backup does not record.
+            assumed = epoch_after_restores(header.epoch, self._config.generation - header.generation - 1)
+            base = base_above(header.epoch, assumed, self._ledger.epoch, above, await self._highest_epoch())
             if base is None:
                 raise Unprocessable(
                     f"the epoch after the restore would be too large for a gid (the backup has epoch {header.epoch}): "

@@ -11,7 +11,7 @@ from outlast.coordinator.ledger import ledger_state, packed
 from outlast.coordinator.ledger.backup_file import NO_DIGEST, chained, cut
 from outlast.coordinator.ledger.commands import encode_command
 from outlast.coordinator.ledger.ledger import Ledger
-from outlast.coordinator.ledger.lost_range import EPOCH_MARGIN, EPOCH_MAX, base_above
+from outlast.coordinator.ledger.lost_range import EPOCH_MARGIN, EPOCH_MAX, base_above, epoch_after_restores
 from outlast.coordinator.ledger.outcomes_by_key import _OUTLINE
 from outlast.coordinator.ledger.snapshot_format import RECORDS
 from outlast.coordinator.ledger.verdicts import Knowledge, Verdict
@@ -245,6 +245,12 @@ def test_the_epoch_base_must_be_above_the_epochs_of_the_backup():
     assert base_above(3, 100) == 100 + EPOCH_MARGIN
     assert base_above(EPOCH_MAX - 2 * EPOCH_MARGIN) == EPOCH_MAX - EPOCH_MARGIN
     assert base_above(EPOCH_MAX - 2 * EPOCH_MARGIN + 1) is None
+
+
+def test_a_large_jump_of_the_generation_leaves_epochs_for_later_restores():
+    assert epoch_after_restores(3, 0) == 3
+    assert epoch_after_restores(3, 2025) == 3 + 10 * EPOCH_MARGIN
+    assert base_above(epoch_after_restores(EPOCH_MAX - 3 * EPOCH_MARGIN, 5)) is not None
 
 
 def test_a_participant_that_moved_before_the_restore_keeps_its_new_url():

@@ -578,6 +578,29 @@ async def test_a_second_restore_of_a_backup_reconciles_the_first_and_issues_new_
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("records_stay", "rounds_follow_at_once")
+async def test_a_second_restore_reconciles_the_first_even_if_no_participant_reports_its_epoch(world, caplog):
+    async with Life(world) as life:
+        first = await life.restore()
+    epoch = first["epoch_base"] + 1
+    torn = str(Gid("test", epoch, 9))
+    for manager, branch in ((world.a, "a"), (world.b, "b")):
+        await world.say(manager, Prepare(gid=torn, branch=branch, payload=b"1"), epoch=epoch)
+    await world.commit(world.a, torn)
+    life = Life(world)
+    life.generation = 3
+    async with life:
+        for name in "ab":
+            await life.node.register(name, f"http://127.0.0.1:{free_ports(1)[0]}")
+        assert (await life.restore())["epoch_base"] > epoch
+        assert "without the highest epoch of a, b (no response)" in caplog.text
+        assert await life.outcome(torn) == "not_known_yet"
+        await life.register()
+        await life.closed()
+        assert await world.states(torn) == {torn: "cc"}
+
+
+@pytest.mark.slow
 async def test_a_second_restore_refuses_a_participant_of_the_first_that_it_could_not_ask(world, monkeypatch):
     monkeypatch.setattr(reused_name, "WAIT_S", 30.0)
     async with Life(world) as life:
