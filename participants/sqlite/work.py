@@ -85,7 +85,8 @@ class SqliteSettings:
     redo_limit_bytes, result_limit_bytes: a branch whose changes or result are larger is refused.
     prepared_limit: how many branches may be prepared at once. Further prepares are refused as `too_many_prepared`
         (retryable).
-    pruned_per_batch: how many old records one transaction deletes, in addition to two per message.
+    pruned_per_batch: how many old records one transaction deletes, in addition to two per message. The limit applies
+        separately to saga records and to each cluster's two-phase commits.
     left_alone: tables that no operation changes, and that therefore need not meet the schema requirements.
     """
 
