@@ -114,9 +114,9 @@ class NameCheck:
                 await asyncio.gather(*map(ask, asked))
         if silent:
             _log.warning(
-                "restoring without the highest epoch of %s (no response). That is safe unless an earlier restore also "
-                "used generation %d. If one did, stop all nodes before starting the participants, raise the "
-                "generation, and restore again: this cluster could abort that one's commits (`outlast help BACKUP`)",
+                "restoring without the highest epoch of %s (no response). That is safe if this is the first restore "
+                "with generation %d. Otherwise, committed transactions could be rolled back: stop all nodes before "
+                "you start the participants, increase the generation, and restore again (`outlast help BACKUP`)",
                 ", ".join(sorted(silent)),
                 self._generation,
             )
