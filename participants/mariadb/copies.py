@@ -17,7 +17,7 @@ import asyncmy.errors
 
 from outlast.coordinator.protocol.messages import Gid
 
-from .errors import HELD, code_of, said
+from .errors import is_loss, said
 from .session import Session
 
 _log = logging.getLogger(__name__)
@@ -71,8 +71,9 @@ async def _look(session: Session) -> tuple[Sequence[tuple[Any, ...]], list[str]]
         triggers = () if flavor.detaches else await session.rows(flavor.skipping_locked.format(_NEWEST_TRIGGER))
         running = await session.rows(_STATEMENTS + flavor.quietly)
     except asyncmy.errors.MySQLError as error:
-        if code_of(error) not in HELD:
+        if is_loss(error):
             raise
+        # The branch holds locks, so a check that fails must not keep it from committing.
         _log.warning("committing a branch without checking whether a table is being replaced: %s", said(error))
         return (), []
     return triggers, [" ".join(_COMMENT.sub(" ", info.decode(errors="replace")).split()) for (info,) in running]

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from outlast.coordinator.protocol.messages import Prepared, Refused
-from outlast.participants.mariadb import decisions
+from outlast.participants.mariadb import copies, decisions
 from tests.support.mariadb import innodb_shows, only_on
 from tests.support.mariadb_bench import documented_user, emptied, insist, stocked
 from tests.support.prepared_contract import acked
@@ -99,6 +99,15 @@ async def test_binary_data_in_another_statement_does_not_prevent_a_late_commit(b
     assert await insist(bench.commit, gid) == acked(gid)
     await waiting
     await other.close()
+
+
+async def test_a_late_commit_succeeds_if_the_server_rejects_the_check_for_copies(bench, caplog, monkeypatch):
+    monkeypatch.setattr(copies, "_STATEMENTS", "SELECT 1 FROM information_schema.removed_in_this_version WHERE 1")
+    gid = await prepare_and_stop(bench)
+    await bench.start()
+    assert await insist(bench.commit, gid) == acked(gid)
+    assert await bench.balance("bob") == 99
+    assert "without checking whether a table is being replaced" in caplog.text
 
 
 async def test_only_a_late_commit_of_an_application_branch_looks_for_copies(bench, monkeypatch):
