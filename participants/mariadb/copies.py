@@ -1,7 +1,10 @@
-"""Raises an alarm when a branch commits late, into a table that someone may be replacing with a copy.
+"""Raises an alarm when a branch commits late or is rolled back while someone may be replacing a table with a copy.
 
 A copy that takes no locks omits the changes of prepared branches. MariaDB also releases a branch's metadata locks when
 its connection closes, so pt-online-schema-change can create triggers that never see those changes.
+
+gh-ost replays the binary log, which receives a branch's changes when the branch is prepared. It ignores XA ROLLBACK, so
+its copy keeps the changes of aborted branches. It can also miss rows that were prepared before it started.
 
 The participant cannot prevent the loss. It may be down while the copy is made, it must commit the branch, and it does
 not know which tables the branch has changed. It can only look for signs of a copy, and so the alarm can be false.
@@ -17,6 +20,7 @@ import asyncmy.errors
 
 from outlast.coordinator.protocol.messages import Gid
 
+from ..manager import BranchId
 from .errors import is_loss, said
 from .session import Session
 
@@ -32,6 +36,11 @@ _NEWEST_TRIGGER: Final = (
     "SELECT trigger_name, event_object_table, created FROM information_schema.triggers"
     " WHERE event_object_schema = DATABASE() ORDER BY created DESC LIMIT 1"
 )
+_GH_OST: Final = (
+    "SELECT table_name FROM information_schema.tables WHERE table_schema = DATABASE()"
+    " AND table_name LIKE '!_%!_ghc' ESCAPE '!'"
+)
+"""Finds the changelog table that gh-ost keeps while it runs. Reads only names, so it waits for no table's lock."""
 _PREPARED_BEFORE: Final = (
     "SELECT 1 FROM outlast_branches WHERE cluster = %s AND number = %s AND branch = %s AND at < %s"
 )
@@ -48,8 +57,9 @@ async def watching_for_copies(session: Session, gid: Gid, branch: str) -> AsyncI
     Looks before the commit, because the commit unblocks the copy, which then removes its own traces.
     """
     triggers, statements = await _look(session)
+    signs = await _signs_of_gh_ost(session)
     yield
-    signs = [f"another connection was running {each[:_SHOWN_CHARS]}" for each in statements if _REPLACES.match(each)]
+    signs += [f"another connection was running {each[:_SHOWN_CHARS]}" for each in statements if _REPLACES.match(each)]
     for name, table, created in triggers:
         if await session.rows(_PREPARED_BEFORE, (gid.cluster, gid.number, branch, created)):
             signs.append(f"trigger {name} on table {table} was created after the branch was prepared")
@@ -61,6 +71,33 @@ async def watching_for_copies(session: Session, gid: Gid, branch: str) -> AsyncI
             gid,
             " and ".join(signs),
         )
+
+
+async def check_for_gh_ost(session: Session, key: BranchId) -> None:
+    """Raises an alarm if gh-ost may have copied the prepared branch that was just rolled back.
+
+    Looks after the rollback, because MariaDB allows no query on a connection that holds a prepared branch. Raises the
+    driver's error if the connection is lost.
+    """
+    if signs := await _signs_of_gh_ost(session):
+        _log.error(
+            "ALARM: branch %s of %s was rolled back, but gh-ost may have copied its changes, because %s: stop gh-ost "
+            "and drop its _gho and _ghc tables, or correct the data if it has already replaced the table",
+            key.branch,
+            key.gid,
+            " and ".join(signs),
+        )
+
+
+async def _signs_of_gh_ost(session: Session) -> list[str]:
+    try:
+        tables = await session.rows(_GH_OST)
+    except asyncmy.errors.MySQLError as error:
+        if is_loss(error):
+            raise
+        _log.warning("could not check whether gh-ost is running: %s", said(error))
+        return []
+    return [f"gh-ost's table {name} exists" for (name,) in tables]
 
 
 async def _look(session: Session) -> tuple[Sequence[tuple[Any, ...]], list[str]]:

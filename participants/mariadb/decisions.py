@@ -20,7 +20,7 @@ from ..manager import BranchId, Unavailable
 from ..prepared.connection_queue import Rank
 from .checks import Fitness
 from .connections import Connections
-from .copies import watching_for_copies
+from .copies import check_for_gh_ost, watching_for_copies
 from .errors import (
     LOCK_TIMEOUT,
     LOST,
@@ -110,6 +110,8 @@ class Decisions:
         try:
             await kept.session.script(*kept.session.flavor.before_decision, f"{verb} {kept.xid.sql}")
             await self._fitness.check_rollback(kept.session, key)
+            if verb == "XA ROLLBACK":
+                await check_for_gh_ost(kept.session, key)
         except (asyncmy.errors.MySQLError, *LOST) as error:
             if is_loss(error):
                 return False
@@ -143,6 +145,8 @@ class Decisions:
             await session.script(*session.flavor.before_decision, what)
             if verb == "XA COMMIT":
                 await self._show_marker(session, gid, branch, what)
+            else:
+                await check_for_gh_ost(session, key)
 
     async def _show_marker(self, session: Session, gid: Gid, branch: str, what: str) -> None:
         """Verifies through the marker that the branch was committed.

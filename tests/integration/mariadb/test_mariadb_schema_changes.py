@@ -88,6 +88,28 @@ async def test_a_trigger_raises_an_alarm_only_if_it_is_newer_than_the_branch(ben
     assert ("trigger mirror on table account was created after" in caplog.text) == missed
 
 
+async def test_a_branch_that_gh_ost_may_copy_wrongly_raises_an_alarm(bench, caplog):
+    bench.user = await documented_user(bench)
+    await bench.sql("CREATE TABLE _account_ghc(id int PRIMARY KEY)", "CREATE TABLE highc(id int PRIMARY KEY)")
+    for finish, alarm in [(bench.abort, "was rolled back, but gh-ost"), (bench.commit, "has committed, but")]:
+        gid = await prepare_and_stop(bench)
+        await bench.start()
+        assert await insist(finish, gid) == acked(gid)
+        assert f"ALARM: branch b of {gid} {alarm}" in caplog.text
+
+    async def alarm_after(finish):
+        caplog.clear()
+        assert isinstance(await bench.prepare(gid := bench.gid(), op="pay", account="bob", amount=1), Prepared)
+        assert await finish(gid) == acked(gid)
+        return "ALARM" in caplog.text
+
+    assert await alarm_after(bench.abort)
+    assert not await alarm_after(bench.commit)  # an ordinary commit pays for no check
+    await bench.sql("DROP TABLE _account_ghc")
+    assert not await alarm_after(bench.abort)
+    await bench.sql("DROP TABLE highc")
+
+
 @only_on("mariadb")
 async def test_binary_data_in_another_statement_does_not_prevent_a_late_commit(bench):
     gid = await prepare_and_stop(bench)
