@@ -87,7 +87,7 @@ def base_above(*epochs: int) -> int | None:
 def epoch_after_restores(epoch: int, restores: int) -> int:
     """The epoch base of a cluster that had reached `epoch`, and was then restored this many times.
 
-    The result is limited so that it leaves room for one more restore.
+    The result is limited so that it leaves room for one more restore. A result that was limited can be too low.
     """
     return min(epoch + min(restores, _RESTORES_ASSUMED_MAX) * EPOCH_MARGIN, EPOCH_MAX - 2 * EPOCH_MARGIN)
 

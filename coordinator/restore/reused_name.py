@@ -80,7 +80,6 @@ class NameCheck:
     def __init__(
         self, config: NodeConfig, ledger: Ledger, leadership: OwnLeadership, questions: ParticipantQueries
     ) -> None:
-        self._generation = config.generation
         self._is_restored = config.generation > 1
         """Also true while the cluster waits for its backup."""
         self._ledger = ledger
@@ -95,8 +94,8 @@ class NameCheck:
             query.cancel()
         await asyncio.gather(*self._queries, return_exceptions=True)
 
-    async def highest_epoch(self, participants: Iterable[Participant]) -> int:
-        """The highest epoch of this cluster's name that these participants report in time; 0 if there is none."""
+    async def highest_epoch(self, participants: Iterable[Participant]) -> tuple[int, list[str]]:
+        """The highest epoch that these participants report in time (0 if none), and the names of the silent ones."""
         asked = list(participants)
         highest, silent = 0, {participant.name for participant in asked}
 
@@ -112,15 +111,7 @@ class NameCheck:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RESTORE_WAIT_S):
                 await asyncio.gather(*map(ask, asked))
-        if silent:
-            _log.warning(
-                "restoring without the highest epoch of %s (no response). That is safe if this is the first restore "
-                "with generation %d. Otherwise, committed transactions could be rolled back: stop all nodes before "
-                "you start the participants, increase the generation, and restore again (`outlast help BACKUP`)",
-                ", ".join(sorted(silent)),
-                self._generation,
-            )
-        return highest
+        return highest, sorted(silent)
 
     async def require_unused(self, names: Iterable[str]) -> None:
         """Raise `Conflict` if one of these participants has served another cluster with this name, or `NotLeader`."""

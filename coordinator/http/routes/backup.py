@@ -35,7 +35,7 @@ from ...errors import (
     Unprocessable,
 )
 from ...ledger.backup_file import CopyBroken, CopyHeader, CopyReader, cut, written
-from ...ledger.lost_range import base_above, epoch_after_restores
+from ...ledger.lost_range import EPOCH_MARGIN, base_above, epoch_after_restores
 from ...ledger.verdicts import Applied, Verdict
 from ...protocol.entries import CopyInstalled, CopyPiece
 from ...reading.json_text import json_bytes
@@ -165,14 +165,7 @@ class BackupRoutes(RouteGroup):
             header, trailer = _checked(reader.end)
             while under_way:
                 await _staged(under_way.popleft())
-            # Each generation between the backup's and this one began with a restore that the backup does not record.
-            assumed = epoch_after_restores(header.epoch, self._config.generation - header.generation - 1)
-            base = base_above(header.epoch, assumed, self._ledger.epoch, above, await self._highest_epoch())
-            if base is None:
-                raise Unprocessable(
-                    f"the epoch after the restore would be too large for a gid (the backup has epoch {header.epoch}): "
-                    "use a cluster with another name"
-                )
+            base = await self._choose_base(header, above)
             applied = await self._requests.log(
                 CopyInstalled(restore=restore, pieces=trailer.pieces, digest=trailer.digest, epoch_base=base), 200
             )
@@ -190,11 +183,38 @@ class BackupRoutes(RouteGroup):
         body = {"restored": header.to_plain(), "epoch_base": base, "reconciliation": self._inquiry.status()}
         return web.Response(body=json_bytes(body), content_type=JSON_TYPE)
 
-    async def _highest_epoch(self) -> int:
-        """The highest epoch that the participants know. It is far above the backup's after an earlier restore."""
-        staged = self._ledger.restored.staged
+    async def _choose_base(self, header: CopyHeader, above: int) -> int:
+        """An epoch base above the epochs of the backup and of every later restore. Raises `Unprocessable`."""
+        staged, generation = self._ledger.restored.staged, self._config.generation
         in_backup = {} if staged is None else staged.ledger.participants
-        return await self._name_check.highest_epoch({**in_backup, **self._ledger.participants}.values())
+        highest, silent = await self._name_check.highest_epoch({**in_backup, **self._ledger.participants}.values())
+        # Each generation between the backup's and this one began with a restore that the backup does not record.
+        restores = generation - header.generation - 1
+        assumed = epoch_after_restores(header.epoch, restores)
+        base = base_above(header.epoch, assumed, self._ledger.epoch, above, highest)
+        if base is None:
+            raise Unprocessable(
+                f"the epoch after the restore would be too large for a gid (the backup has epoch {header.epoch}): "
+                "use a cluster with another name"
+            )
+        if silent and not above and assumed < header.epoch + restores * EPOCH_MARGIN:
+            # The assumption has reached its limit, so an earlier generation may have chosen this very base.
+            raise Unprocessable(
+                f"no response from {', '.join(silent)}. Generation {generation} is too far above the backup's "
+                f"({header.generation}) to choose safe epochs without asking every participant. Start the "
+                "participants, and restore again. If you cannot, add --above-epoch N, where N is the epoch in the "
+                f"newest gid that the cluster ever issued ({header.cluster}-N-...); nothing was done "
+                "(`outlast help BACKUP`)"
+            )
+        if silent:
+            _log.warning(
+                "restoring without the highest epoch of %s (no response). That is safe if every restore, including "
+                "this one, has used a new generation. Otherwise, committed transactions could be rolled back: stop "
+                "all nodes, then start the participants, and restore again with a higher generation "
+                "(`outlast help BACKUP`)",
+                ", ".join(silent),
+            )
+        return base
 
     async def _parts(self, request: web.Request) -> AsyncIterator[bytes]:
         """The body, decompressed if need be."""
@@ -241,8 +261,8 @@ class BackupRoutes(RouteGroup):
             raise Conflict(
                 f"the backup is from generation {header.generation}, and this cluster is at generation "
                 f"{self._config.generation}: set generation = {header.generation + 1} in the TOML file of every node, "
-                "with empty data directories, so that no old node can rejoin; nothing was done "
-                "(`outlast help BACKUP`)",
+                "with empty data directories, so that no old node can rejoin. If an earlier restore has used that "
+                "generation, choose the next unused one; nothing was done (`outlast help BACKUP`)",
                 code="same_generation",
             )
         self._requests.require_restorable(header.level)
