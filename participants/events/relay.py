@@ -136,6 +136,8 @@ class Relay:
         """The highest number of a copy that this relay has made."""
         self._look_at_all_s = self._move_at_s = self._happened_s = 0.0
         self._found_s = -inf
+        self._waited_s = 0.0
+        """How long the current poll has waited for the cluster. That time puts no load on the database."""
         self._warn_at_s: defaultdict[str, float] = defaultdict(float)
         self._wake = asyncio.Event()
         self._deliver = Batcher(self._delete)
@@ -258,7 +260,7 @@ class Relay:
 
     async def _look(self) -> str | None:
         loop = asyncio.get_running_loop()
-        began_s = loop.time()
+        began_s, self._waited_s = loop.time(), 0.0
         at_all = began_s >= self._look_at_all_s
         if at_all and (why := await self._take_stock()) is not None:
             return why
@@ -269,7 +271,7 @@ class Relay:
                 await self._begin(listener, way)
         if at_all:
             now_s = loop.time()
-            self._look_at_all_s = now_s + max(_LATEST_S, (now_s - began_s) / _SHARE)
+            self._look_at_all_s = now_s + max(_LATEST_S, (now_s - began_s - self._waited_s) / _SHARE)
         return None
 
     async def _take_stock(self) -> str | None:
@@ -332,6 +334,8 @@ class Relay:
 
     async def _ask_who_listens(self, *, certain: bool = False) -> None:
         """Fetches the participants and their topics. With `certain`, even the latest registrations are included."""
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
         # The client learns nodes only from responses, so it misses those that were replaced while no event was sent.
         discovered = self._discovered()
         if self._client is None or (self.trouble is not None and discovered != self._given):
@@ -341,6 +345,7 @@ class Relay:
             if outdated is not None:
                 await outdated.close()
         found = await self._client.participants(certain=certain)
+        self._waited_s += loop.time() - began_s
         self._listeners = self._subscribers.by_topic(found)
         self._batched = {each.name: each.batched_topics for each in found}
         self._reachable = {each.name for each in found if each.reachable}

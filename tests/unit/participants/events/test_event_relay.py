@@ -42,6 +42,29 @@ def test_an_event_without_a_subscriber_waits_for_the_first_one(caplog: pytest.Lo
     play(main)
 
 
+def test_waiting_for_the_cluster_does_not_postpone_the_next_full_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    """During a restore, the relay waits for the new nodes, which do not know any subscriber yet."""
+    delays_s = [10.0]
+
+    class SlowAtFirst(Client):
+        async def participants(self, **options: Any) -> Any:
+            if delays_s:
+                await asyncio.sleep(delays_s.pop())
+            return await super().participants(**options)
+
+    monkeypatch.setattr("outlast.participants.events.relay.Client", SlowAtFirst)
+
+    async def main(world: World) -> None:
+        await world.services("one")
+        world.orders.outbox.publish()
+        await asyncio.sleep(15)
+        await world.register("one", "stock", "placed")
+        await asyncio.sleep(5)
+        assert world.stock.told
+
+    play(main)
+
+
 def test_events_wait_for_a_listener_that_was_unregistered(caplog: pytest.LogCaptureFixture) -> None:
     async def main(world: World) -> None:
         await world.services("one")
