@@ -182,7 +182,7 @@ class Client:
                 raise ValueError(f"a Saga requires the protocol {_SAGA!r}, not {protocol!r:.100}")
             protocol, asked, retry_errors = _SAGA, branches.to_json(), branches.retry_errors or None
         else:
-            asked = [item.to_json() if isinstance(item, Branch) else dict(item) for item in branches]
+            asked = [_branch_json(item) for item in branches]
         if timeout_s is None and protocol != _SAGA:
             timeout_s = 10.0
         request: dict[str, Any] = {"branches": asked, "wait": wait}
@@ -535,6 +535,19 @@ class Client:
                 await self._calls.pause(failures, until_s)
                 failures += 1
         return txn
+
+
+def _branch_json(item: Branch | Mapping[str, Any]) -> dict[str, Any]:
+    if isinstance(item, Branch):
+        return item.to_json()
+    try:
+        return dict(item)
+    except (TypeError, ValueError) as error:
+        # The message omits the item, whose payload may be confidential.
+        raise type(error)(
+            f"a branch cannot be of type {type(item).__name__}: pass a list in which each item is a typed call such "
+            'as reserve.call(...), a Branch(participant, payload), or a dict with the keys "participant" and "payload"'
+        ) from error
 
 
 def _checked_key(key: str | None) -> str:

@@ -742,3 +742,18 @@ async def test_results_can_be_compared_and_shown() -> None:
         assert isinstance(one, TransactionResult)
         assert TOKEN not in repr(client)
         assert json.dumps(one.branches[0].result) == "null"
+
+
+@pytest.mark.parametrize(
+    ("branches", "error", "kind"),
+    [
+        ([("stock", {"op": "reserve"})], ValueError, "tuple"),
+        ({"participant": "stock"}, ValueError, "str"),
+        ([7], TypeError, "int"),
+    ],
+)
+async def test_a_branch_in_the_wrong_form_is_rejected_with_the_accepted_forms(branches, error, kind):
+    async with scripted_nodes(each(OK)) as nodes, nodes.client() as client:
+        with pytest.raises(error, match=rf"cannot be of type {kind}: .* Branch\(participant, payload\)"):
+            await client.submit(branches)
+        assert nodes.heard() == []
