@@ -197,22 +197,17 @@ class BackupRoutes(RouteGroup):
                 f"the epoch after the restore would be too large for a gid (the backup has epoch {header.epoch}): "
                 "use a cluster with another name"
             )
-        if silent and not above and assumed < header.epoch + restores * EPOCH_MARGIN:
-            # The assumption has reached its limit, so an earlier generation may have chosen this very base.
-            raise Unprocessable(
-                f"no response from {', '.join(silent)}. Generation {generation} is too far above the backup's "
-                f"({header.generation}) to choose safe epochs without asking every participant. Start the "
-                "participants, and restore again. If you cannot, add --above-epoch N, where N is the epoch in the "
-                f"newest gid that the cluster ever issued ({header.cluster}-N-...); nothing was done "
-                "(`outlast help BACKUP`)"
-            )
         if silent:
+            # Not an error: a first restore is safe, and must be possible when a participant is lost for good.
+            is_limited = assumed < header.epoch + restores * EPOCH_MARGIN
             _log.warning(
-                "restoring without the highest epoch of %s (no response). That is safe if every restore, including "
-                "this one, has used a new generation. Otherwise, committed transactions could be rolled back: stop "
-                "all nodes, then start the participants, and restore again with a higher generation "
-                "(`outlast help BACKUP`)",
+                "restoring without the highest epoch of %s (no response). That is safe if %s. Otherwise, committed "
+                "transactions could be rolled back: stop all nodes, then start the participants, and restore again "
+                "with a higher generation (`outlast help BACKUP`)",
                 ", ".join(silent),
+                "this is the first restore since the backup was taken"
+                if is_limited
+                else "every restore, including this one, has used a new generation",
             )
         return base
 

@@ -601,27 +601,14 @@ async def test_a_second_restore_reconciles_the_first_even_if_no_participant_repo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("remedy", ["participants", "above_epoch"])
-async def test_after_a_large_jump_of_the_generation_a_restore_does_not_guess_the_epoch(world, monkeypatch, remedy):
-    monkeypatch.setattr(reused_name, "RESTORE_WAIT_S", 30.0)
+async def test_after_a_large_jump_of_the_generation_a_restore_warns_that_it_may_reuse_epochs(world, caplog):
     life = Life(world)
     life.generation = 2026
     async with life:
-        await life.register()
-        await life.restore()
-        epoch = Gid.parse((await life.node.submit("a", "b", wait="ended")).json["gid"]).epoch
-    life.generation = 2027
-    async with life:
         for name in "ab":
             await life.node.register(name, f"http://127.0.0.1:{free_ports(1)[0]}")
-        reply = await life.node.call("POST", "/v1/restore", raw=world.copy)
-        assert reply.status == 422
-        assert "no response from a, b" in reply.json["detail"]
-        if remedy == "participants":
-            await life.register()
-        query = f"?above_epoch={epoch}" if remedy == "above_epoch" else ""
-        reply = await life.node.call("POST", f"/v1/restore{query}", raw=world.copy)
-        assert reply.json["epoch_base"] > epoch
+        await life.restore()
+        assert "a, b (no response). That is safe if this is the first restore since the backup" in caplog.text
 
 
 @pytest.mark.slow
