@@ -583,9 +583,9 @@ def _ruled_by(saga: Saga) -> Iterator[None]:
         yield
 
 
-async def _unchecked(_self: NameCheck, _participants: object) -> int:
+async def _unchecked(_self: NameCheck, _participants: object) -> tuple[int, list[str]]:
     """Accept every participant without a query, and report no epoch."""
-    return 0
+    return 0, []
 
 
 def simulate(seed: int, plan: Plan, classes: Classes | None = None, *, tracing: bool = False) -> Report:
