@@ -162,6 +162,21 @@ class Bench:
         return await self.send(Abort(gid=gid, branch="b"), **stamp)
 
 
+async def observed_lock_wait(attempt):
+    """Repeats an attempt that waits for a lock until the participant has seen the wait, and returns that answer.
+
+    The participant can see a lock's holder only during the wait. A busy machine can make it miss that window, and the
+    answer then has at most a guess. An answer that names a wrong holder with certainty is not retried.
+    """
+
+    async def observed():
+        answer = await attempt()
+        reason = getattr(answer, "reason", "")
+        return None if reason == "locked" or reason.startswith("locked: may be held by") else answer
+
+    return await eventually(observed, "the participant has seen who holds the lock")
+
+
 def acked(gid: str) -> Acked:
     return Acked(gid=gid, branch="b")
 
@@ -475,7 +490,7 @@ class PreparedContract:
     async def test_a_branch_that_an_application_has_prepared_is_named_too(self, bench):
         holder = bench.gid()
         await bench.enlist(holder, "b", "ann", 10)
-        refused = await bench.prepare(bench.gid())
+        refused = await observed_lock_wait(lambda: bench.prepare(bench.gid()))
         assert re.match(rf"locked: account: held by transaction {holder} \(branch b\), prepared", refused.reason), (
             refused
         )

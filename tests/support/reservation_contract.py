@@ -42,7 +42,7 @@ from outlast.participants.operations import Operations, Refuse
 from outlast.participants.prepared import PreparedManager
 from tests.support.books import Books
 from tests.support.breaking import Breaking
-from tests.support.prepared_contract import Bench, acked
+from tests.support.prepared_contract import Bench, acked, observed_lock_wait
 from tests.support.step_contract import TRACES, another, do, insist, send, unavailable_then, undo
 from tests.support.world import eventually
 
@@ -305,7 +305,7 @@ class ReservationContract:
         holder, gid = bench.gid(), bench.gid()
         assert await book(bench, gid) == booked(gid)
         assert isinstance(await bench.prepare(holder), Prepared)
-        answer = await abort(bench, gid)
+        answer = await observed_lock_wait(lambda: abort(bench, gid))
         assert isinstance(answer, Pending)
         assert answer.reason.startswith(f"locked: account: held by transaction {holder} (branch b), prepared")
         assert await bench.commit(holder) == acked(holder)

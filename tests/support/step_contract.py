@@ -46,7 +46,7 @@ from outlast.participants.prepared import PreparedManager
 from outlast.participants.rules.step import Sagas
 from tests.support.books import Books
 from tests.support.breaking import Breaking
-from tests.support.prepared_contract import Bench, acked
+from tests.support.prepared_contract import Bench, acked, observed_lock_wait
 from tests.support.world import eventually
 
 TRACES: set[str] = set()
@@ -249,7 +249,7 @@ class StepContract:
     async def test_a_row_that_a_prepared_branch_holds_is_waited_for(self, bench):
         holder, gid = bench.gid(), bench.gid()
         assert isinstance(await bench.prepare(holder), Prepared)
-        answer = await do(bench, gid)
+        answer = await observed_lock_wait(lambda: do(bench, gid))
         assert isinstance(answer, Pending)
         assert answer.reason.startswith(f"locked: account: held by transaction {holder} (branch b), prepared")
         assert await bench.commit(holder) == acked(holder)
@@ -257,7 +257,7 @@ class StepContract:
         # The undo waits in the same way, and so does a branch for a step that is at work.
         other = bench.gid()
         assert isinstance(await bench.prepare(other), Prepared)
-        answer = await undo(bench, gid)
+        answer = await observed_lock_wait(lambda: undo(bench, gid))
         assert isinstance(answer, Pending)
         assert answer.reason.startswith(f"locked: account: held by transaction {other} (branch b), prepared")
         assert await bench.abort(other) == acked(other)

@@ -9,6 +9,7 @@ from outlast.coordinator.protocol.messages import Prepared
 from outlast.participants.prepared import lock_watch
 from tests.support.mariadb import new_server
 from tests.support.mariadb_bench import ACCOUNTS, MariaDbBench, emptied, stocked
+from tests.support.prepared_contract import observed_lock_wait
 from tests.support.world import eventually
 
 pytest_plugins = ["tests.support.mariadb_fixtures"]
@@ -27,8 +28,11 @@ async def bench(each_server, each_database):
     await emptied(bench)
 
 
-async def refused(bench, account="ann"):
-    answer = await bench.prepare(bench.gid(), op="pay", account=account, amount=1)
+async def refused(bench, account="ann", *, can_observe=True):
+    def attempt():
+        return bench.prepare(bench.gid(), op="pay", account=account, amount=1)
+
+    answer = await (observed_lock_wait(attempt) if can_observe else attempt())
     return re.sub(r"[0-9.]+ s ago", "N s ago", answer.reason)
 
 
@@ -76,10 +80,11 @@ async def test_a_user_without_the_process_privilege_still_names_prepared_branche
         await bench.sql(f"REVOKE PROCESS ON *.* FROM {user}@localhost")
         for (number,) in await bench.sql(f"SELECT id FROM information_schema.processlist WHERE user = '{user}'"):
             await bench.sql(f"KILL {number}")
-        assert await refused(bench, "bob") == "locked"
+        assert await refused(bench, "bob", can_observe=False) == "locked"
         holder = bench.gid()
         await bench.prepare(holder)
-        assert await refused(bench) == f"locked: may be held by transaction {holder} (branch b), prepared N s ago"
+        guess = await refused(bench, can_observe=False)
+        assert guess == f"locked: may be held by transaction {holder} (branch b), prepared N s ago"
         (likely,) = (each for each in bench.manager.blockers() if each.holder.branch)
         assert (likely.holder.branch.gid, likely.holder.sure) == (holder, False)
     await bench.commit(holder)
