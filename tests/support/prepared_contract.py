@@ -162,6 +162,12 @@ class Bench:
         return await self.send(Abort(gid=gid, branch="b"), **stamp)
 
 
+def missed_lock_wait(answer) -> bool:
+    """Whether the answer has at most a guess at the holder, because the participant has not seen the lock wait."""
+    reason = getattr(answer, "reason", "")
+    return reason == "locked" or reason.startswith("locked: may be held by")
+
+
 async def observed_lock_wait(attempt):
     """Repeats an attempt that waits for a lock until the participant has seen the wait, and returns that answer.
 
@@ -171,8 +177,7 @@ async def observed_lock_wait(attempt):
 
     async def observed():
         answer = await attempt()
-        reason = getattr(answer, "reason", "")
-        return None if reason == "locked" or reason.startswith("locked: may be held by") else answer
+        return None if missed_lock_wait(answer) else answer
 
     return await eventually(observed, "the participant has seen who holds the lock")
 
@@ -469,21 +474,39 @@ class PreparedContract:
 
     # ------------------------------------------------------------------------------------------- locks
 
-    async def test_a_refusal_names_the_branch_that_holds_the_row_and_since_when(self, bench):
+    async def test_a_refusal_names_the_branch_that_holds_the_row_and_since_when(self, bench, monkeypatch):
         """Also to who waits behind somebody who waits."""
-        before, holder = time.time(), bench.gid()
-        await bench.prepare(holder)
-        after = time.time()
-        answers = await asyncio.gather(*(bench.prepare(bench.gid()) for _ in range(3)))
+        look, looks_s = lock_watch.LockWatch._look, []
+
+        async def timed_look(watch, works):
+            began_s = time.monotonic()
+            await look(watch, works)
+            looks_s.append(time.monotonic() - began_s)
+
+        async def all_observed():
+            before, holder = time.time(), bench.gid()
+            await bench.prepare(holder)
+            after = time.time()
+            answers = await asyncio.gather(*(bench.prepare(bench.gid()) for _ in range(3)))
+            if not any(map(missed_lock_wait, answers)):
+                return before, holder, after, answers
+            await bench.abort(holder)
+            await bench.restart()  # resets the counts of refusals
+            return None
+
+        monkeypatch.setattr(lock_watch.LockWatch, "_look", timed_look)
+        before, holder, after, answers = await eventually(all_observed, "the participant has seen all three waits")
+        # PostgreSQL reports the holder's age, which is out of date by the time the participant reads the result.
+        late_s = 0.1 + max(looks_s)
         for answer in answers:
             named = rf"locked: account: held by transaction {holder} \(branch b\), prepared ([0-9.]+) s ago"
             found = re.fullmatch(named, answer.reason)
             assert found, answer
             assert answer.retryable
-            assert bench.settings.lock_within_s - 0.1 < float(found[1]) < time.time() - before + 0.1
+            assert bench.settings.lock_within_s - late_s < float(found[1]) < time.time() - before + 0.1
         (blocker,) = bench.manager.blockers()
         assert (blocker.holder.branch, blocker.refused, blocker.waiting) == ((holder, "b"), 3, 0)
-        assert before - 0.1 < blocker.holder.since < after + 0.1
+        assert before - 0.1 < blocker.holder.since < after + late_s
         await bench.commit(holder)
         assert bench.manager.blockers() == []
 
@@ -498,8 +521,14 @@ class PreparedContract:
 
     async def test_a_refusal_names_a_connection_of_somebody_else(self, bench):
         """Who is gone later leaves nothing behind that says so for ever."""
+
+        async def first_refusal():
+            if bench.manager.blockers():
+                await bench.restart()  # resets the counts of refusals
+            return await bench.prepare(bench.gid())
+
         async with bench.stranger_pays("ann") as who:
-            refused = await bench.prepare(bench.gid())
+            refused = await observed_lock_wait(first_refusal)
             assert re.match(f"locked: account: held by a connection that is not {who}", refused.reason), refused
             (blocker,) = bench.manager.blockers()
             assert (blocker.holder.branch, blocker.refused) == (None, 1)

@@ -11,6 +11,7 @@ from outlast.coordinator.protocol.messages import Prepared
 from outlast.participants.postgres import holders
 from outlast.participants.prepared import lock_watch
 from tests.support.postgres_bench import UPDATE, PostgresBench, bench_on
+from tests.support.prepared_contract import observed_lock_wait
 
 pytest_plugins = ["tests.support.postgres"]
 
@@ -33,8 +34,11 @@ async def bench(dsn):
         yield bench
 
 
-async def refused(bench, statement):
-    answer = await bench.prepare(bench.gid(), op="sql", statements=[statement])
+async def refused(bench, statement, *, can_observe=True):
+    def attempt():
+        return bench.prepare(bench.gid(), op="sql", statements=[statement])
+
+    answer = await (observed_lock_wait(attempt) if can_observe else attempt())
     return re.sub(r"[0-9.]+ s ago", "N s ago", answer.reason)
 
 
@@ -120,11 +124,11 @@ async def test_a_refusal_names_the_prepared_branch_that_locked_the_table(bench):
 async def test_a_nowait_refusal_names_the_most_likely_holder(bench):
     select = "SELECT * FROM account WHERE name = 'ann' FOR UPDATE NOWAIT"
     async with bench.stranger_pays("ann"):
-        assert await refused(bench, select) == "locked"
+        assert await refused(bench, select, can_observe=False) == "locked"
         holder = bench.gid()
         await bench.prepare(holder, op="pay", account="bob", amount=1)
         likely = f"transaction {holder} (branch b), prepared N s ago"
-        assert await refused(bench, select) == f"locked: may be held by {likely}"
+        assert await refused(bench, select, can_observe=False) == f"locked: may be held by {likely}"
         assert [each.holder.sure for each in bench.manager.blockers()] == [False, False]
 
 
@@ -152,7 +156,8 @@ async def test_an_unprivileged_participant_sees_the_holder_but_not_its_age(postg
 
 
 async def test_a_refusal_names_a_holder_that_is_still_running(bench):
-    begun = asyncio.create_task(bench.prepare(bench.gid(), op="sql", statements=[UPDATE, "SELECT pg_sleep(60)"]))
+    await bench.change(statement_within_s=200.0, work_within_s=210.0, prune_every_s=210.0)  # outlasts the retries
+    begun = asyncio.create_task(bench.prepare(bench.gid(), op="sql", statements=[UPDATE, "SELECT pg_sleep(200)"]))
     await bench.until_active("pg_sleep")
     text = await refused(bench, UPDATE)
     assert re.fullmatch(
