@@ -90,27 +90,27 @@ async def check_for_gh_ost(session: Session, key: BranchId) -> None:
 
 
 async def _signs_of_gh_ost(session: Session) -> list[str]:
-    try:
-        tables = await session.rows(_GH_OST)
-    except asyncmy.errors.MySQLError as error:
-        if is_loss(error):
-            raise
-        _log.warning("could not check whether gh-ost is running: %s", said(error))
-        return []
-    return [f"gh-ost's table {name} exists" for (name,) in tables]
+    return [f"gh-ost's table {name} exists" for (name,) in await _rows_or_warning(session, _GH_OST)]
 
 
 async def _look(session: Session) -> tuple[Sequence[tuple[Any, ...]], list[str]]:
     """Returns the newest trigger, if any, and the statements that other connections are running in this database."""
     flavor = session.flavor
+    # In MySQL, CREATE TRIGGER waits for prepared branches.
+    triggers = (
+        () if flavor.detaches else await _rows_or_warning(session, flavor.skipping_locked.format(_NEWEST_TRIGGER))
+    )
+    running = await _rows_or_warning(session, _STATEMENTS + flavor.quietly)
+    return triggers, [" ".join(_COMMENT.sub(" ", info.decode(errors="replace")).split()) for (info,) in running]
+
+
+async def _rows_or_warning(session: Session, query: str) -> Sequence[tuple[Any, ...]]:
+    """Logs a warning and returns no rows if the server rejects the query. Raises if the connection is lost."""
     try:
-        # In MySQL, CREATE TRIGGER waits for prepared branches.
-        triggers = () if flavor.detaches else await session.rows(flavor.skipping_locked.format(_NEWEST_TRIGGER))
-        running = await session.rows(_STATEMENTS + flavor.quietly)
+        return await session.rows(query)
     except asyncmy.errors.MySQLError as error:
         if is_loss(error):
             raise
-        # The branch holds locks, so a check that fails must not keep it from committing.
-        _log.warning("committing a branch without checking whether a table is being replaced: %s", said(error))
-        return (), []
-    return triggers, [" ".join(_COMMENT.sub(" ", info.decode(errors="replace")).split()) for (info,) in running]
+        # A check that fails must not keep a branch from ending and releasing its locks.
+        _log.warning("finishing a branch without checking whether a table is being replaced: %s", said(error))
+        return ()
