@@ -12,6 +12,7 @@ not know which tables the branch has changed. It can only look for signs of a co
 
 import logging
 import re
+import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final
@@ -27,6 +28,8 @@ from .session import Session
 _log = logging.getLogger(__name__)
 
 _SHOWN_CHARS: Final = 200
+_GH_OST_EVERY_S: Final = 0.1
+"""The shortest interval between two checks after rollbacks, unless the last check has found gh-ost."""
 _STATEMENTS: Final = (
     "SELECT CAST(info AS BINARY) FROM information_schema.processlist WHERE id <> CONNECTION_ID() AND info IS NOT NULL"
     " AND (db = DATABASE() OR INSTR(REPLACE(info, '`', ''), CONCAT(DATABASE(), '.')))"
@@ -73,20 +76,38 @@ async def watching_for_copies(session: Session, gid: Gid, branch: str) -> AsyncI
         )
 
 
-async def check_for_gh_ost(session: Session, key: BranchId) -> None:
-    """Raises an alarm if gh-ost may have copied the prepared branch that was just rolled back.
+class GhOstWatch:
+    """Checks for gh-ost after rollbacks.
 
-    Looks after the rollback, because MariaDB allows no query on a connection that holds a prepared branch. Raises the
-    driver's error if the connection is lost.
+    Both servers scan the names of all tables for the check, which takes milliseconds in a large schema. Frequent
+    rollbacks therefore share a check, and those in the first `_GH_OST_EVERY_S` of a migration may raise no alarm.
     """
-    if signs := await _signs_of_gh_ost(session):
-        _log.error(
-            "ALARM: branch %s of %s was rolled back, but gh-ost may have copied its changes, because %s: stop gh-ost "
-            "and drop its _gho and _ghc tables, or correct the data if it has already replaced the table",
-            key.branch,
-            key.gid,
-            " and ".join(signs),
-        )
+
+    def __init__(self) -> None:
+        self._due_s = 0.0
+        self._was_found = False
+
+    async def check(self, session: Session, key: BranchId) -> None:
+        """Raises an alarm if gh-ost may have copied the prepared branch that was just rolled back.
+
+        Looks after the rollback, because MariaDB allows no query on a connection that holds a prepared branch. Raises
+        the driver's error if the connection is lost.
+        """
+        if time.monotonic() < self._due_s:
+            return
+        if not self._was_found:
+            self._due_s = time.monotonic() + _GH_OST_EVERY_S
+        signs = await _signs_of_gh_ost(session)
+        self._was_found = bool(signs)
+        if signs:
+            self._due_s = 0.0
+            _log.error(
+                "ALARM: branch %s of %s was rolled back, but gh-ost may have copied its changes, because %s: stop "
+                "gh-ost and drop its _gho and _ghc tables, or correct the data if it has already replaced the table",
+                key.branch,
+                key.gid,
+                " and ".join(signs),
+            )
 
 
 async def _signs_of_gh_ost(session: Session) -> list[str]:

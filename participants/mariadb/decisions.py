@@ -20,7 +20,7 @@ from ..manager import BranchId, Unavailable
 from ..prepared.connection_queue import Rank
 from .checks import Fitness
 from .connections import Connections
-from .copies import check_for_gh_ost, watching_for_copies
+from .copies import GhOstWatch, watching_for_copies
 from .errors import (
     LOCK_TIMEOUT,
     LOST,
@@ -78,6 +78,7 @@ class Decisions:
     ) -> None:
         self._require_replicas, self._fitness, self._inherited = require_replicas, fitness, inherited
         self._connections, self._kept, self._owners, self._held = connections, kept, owners, held
+        self._gh_ost = GhOstWatch()
 
     async def commit(self, gid: Gid, branch: str) -> bool:
         """Runs XA COMMIT. Returns False if no such branch is prepared."""
@@ -111,7 +112,7 @@ class Decisions:
             await kept.session.script(*kept.session.flavor.before_decision, f"{verb} {kept.xid.sql}")
             await self._fitness.check_rollback(kept.session, key)
             if verb == "XA ROLLBACK":
-                await check_for_gh_ost(kept.session, key)
+                await self._gh_ost.check(kept.session, key)
         except (asyncmy.errors.MySQLError, *LOST) as error:
             if is_loss(error):
                 return False
@@ -146,7 +147,7 @@ class Decisions:
             if verb == "XA COMMIT":
                 await self._show_marker(session, gid, branch, what)
             else:
-                await check_for_gh_ost(session, key)
+                await self._gh_ost.check(session, key)
 
     async def _show_marker(self, session: Session, gid: Gid, branch: str, what: str) -> None:
         """Verifies through the marker that the branch was committed.

@@ -110,6 +110,28 @@ async def test_a_branch_that_gh_ost_may_copy_wrongly_raises_an_alarm(bench, capl
     await bench.sql("DROP TABLE highc")
 
 
+async def test_rollbacks_share_a_check_for_gh_ost_until_it_is_found(bench, caplog, monkeypatch):
+    clock, looking = Mock(), Mock(wraps=copies._signs_of_gh_ost)
+    monkeypatch.setattr(copies, "time", clock)
+    monkeypatch.setattr(copies, "_signs_of_gh_ost", looking)
+
+    async def roll_back_three(now_s):
+        clock.monotonic.return_value = now_s
+        gids = {account: bench.gid() for account in ("ann", "bob", "cy")}
+        for account, gid in gids.items():
+            assert isinstance(await bench.prepare(gid, op="pay", account=account, amount=1), Prepared)
+        assert await asyncio.gather(*map(bench.abort, gids.values())) == list(map(acked, gids.values()))
+
+    await roll_back_three(1.0)
+    assert looking.call_count == 1
+    await bench.sql("CREATE TABLE _account_ghc(id int PRIMARY KEY)")
+    await roll_back_three(2.0)
+    assert "was rolled back, but gh-ost" in caplog.text
+    caplog.clear()
+    await roll_back_three(2.0)
+    assert caplog.text.count("was rolled back, but gh-ost") == 3
+
+
 @only_on("mariadb")
 async def test_binary_data_in_another_statement_does_not_prevent_a_late_commit(bench):
     gid = await prepare_and_stop(bench)
