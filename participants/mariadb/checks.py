@@ -298,12 +298,12 @@ class Fitness:
             self._unfit = "unfit_tables: some tables cannot be rolled back"
 
     async def check_rollback(self, session: Session, key: BranchId) -> None:
-        """Raises an alarm if the session's last statement was a rollback that left changes behind.
+        """Raises an alarm if the rollback, which must be the session's last statement, has left changes behind.
 
         A table may have been created or converted since the last check, so the next branch checks again. Raises the
         driver's errors.
         """
-        warnings = {code for _, code, _ in await session.rows("SHOW WARNINGS")} if session.warned else set()
+        warnings = {code for _, code, _ in await session.rows("SHOW WARNINGS")}
         if NOT_ROLLED_BACK not in warnings:
             return
         self._due_s = 0.0

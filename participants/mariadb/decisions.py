@@ -110,8 +110,8 @@ class Decisions:
             return False
         try:
             await kept.session.script(*kept.session.flavor.before_decision, f"{verb} {kept.xid.sql}")
-            await self._fitness.check_rollback(kept.session, key)
             if verb == "XA ROLLBACK":
+                await self._fitness.check_rollback(kept.session, key)
                 await self._gh_ost.check(kept.session, key)
         except (asyncmy.errors.MySQLError, *LOST) as error:
             if is_loss(error):

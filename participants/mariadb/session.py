@@ -52,8 +52,6 @@ class Session:
         """The branch that was begun on this connection and is not known to have ended."""
         self.failed_at = 0
         """The index of the statement that failed in the last `script`."""
-        self.warned = False
-        """Whether the last statement of the last `script` caused a warning."""
         self.cursor: Any = None
         """The cursor of the last `run`."""
         self.changed = False
@@ -91,7 +89,7 @@ class Session:
         Execution stops at the first error, and `failed_at` identifies the statement. `within_s` overrides the
         connection's timeout.
         """
-        self.failed_at, self.warned = 0, False
+        self.failed_at = 0
         try:
             with TimeLimit(self._timeout_s if within_s is None else within_s):
                 cursor = self._connection.cursor()
@@ -99,7 +97,6 @@ class Session:
                 self.failed_at = 1
                 while await cursor.nextset():
                     self.failed_at += 1
-                self.warned = bool(cursor._result.warning_count)  # noqa: SLF001  # the driver only logs warnings
                 return int(cursor.rowcount)
         except BaseException as error:
             self._failed(error)

@@ -3,6 +3,7 @@
 import asyncio
 from unittest.mock import Mock
 
+import asyncmy
 import pytest
 
 from outlast.coordinator.protocol.messages import Prepared, Refused
@@ -184,6 +185,38 @@ async def test_a_rollback_that_leaves_changes_raises_an_alarm_and_stops_new_bran
     assert f"ALARM: branch b of {gid} was rolled back, but" in caplog.text
     assert await bench.balance("ann") == 99
     await bench.sql("ALTER TABLE account ENGINE = InnoDB")
+
+
+async def test_decisions_and_the_rollback_alarm_need_no_private_attribute_of_a_cursor(bench, caplog, monkeypatch):
+    class PublicCursor:
+        def __init__(self, cursor):
+            self.cursor = cursor
+
+        def __getattr__(self, name):
+            if name.startswith("_"):
+                raise AttributeError(name)
+            return getattr(self.cursor, name)
+
+    class Connection(asyncmy.Connection):
+        def cursor(self):
+            return PublicCursor(super().cursor())
+
+    monkeypatch.setattr(asyncmy, "Connection", Connection)
+    await bench.restart()
+    assert isinstance(await bench.prepare(gid := bench.gid()), Prepared)
+    assert await bench.commit(gid) == acked(gid)
+    await bench.sql("ALTER TABLE account ENGINE = MyISAM")
+    assert isinstance(await bench.prepare(gid := bench.gid()), Prepared)
+    assert await bench.abort(gid) == acked(gid)
+    await bench.sql("ALTER TABLE account ENGINE = InnoDB")
+    assert f"ALARM: branch b of {gid} was rolled back, but" in caplog.text
+    # MariaDB retains a warning until a statement uses a table.
+    caplog.clear()
+    for _ in range(2):
+        assert isinstance(await bench.prepare(bench.gid(), op="pay", account="ann", amount=1000), Refused)
+    assert isinstance(await bench.prepare(bench.gid(), op="add", account="bob"), Refused)
+    assert "ALARM" not in caplog.text
+    assert [each for each in caplog.records if each.name.startswith("asyncmy")] == []
 
 
 @only_on("mariadb")
