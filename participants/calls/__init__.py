@@ -14,6 +14,7 @@
     dropped         reports coroutines that are dropped without being awaited
     references      finds the coroutines and tasks that hold a branch
     left_tasks      decides whether a task that is still running will use the branch
+    variable_loads  reads from bytecode what a function does with its variables
     commit_hooks    runs callbacks after a function's transaction has committed
     outside_writes  sees writes through Django and SQLAlchemy that bypass the branch
 

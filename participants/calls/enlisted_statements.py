@@ -1,19 +1,23 @@
 """Notices a missing `await` on a connection or session that an application has enlisted.
 
-As in an operation, only a dropped coroutine that holds the connection counts, or one that would have enlisted a branch.
+As in an operation, only a dropped coroutine that holds the connection counts, or one that could have enlisted a branch.
 Other coroutines are ignored.
 """
 
 import gc
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
+from inspect import getattr_static, getcoroutinelocals
 from types import CodeType
 from typing import Any, Final
 
 from .dropped import on_dropped_coroutine
 from .references import holds, leads_to
+from .variable_loads import loads_in
 
 _watches: Final[ContextVar[tuple["StatementWatch", ...]]] = ContextVar("outlast_statement_watches", default=())
+
+_MISSING: Final = object()
 
 
 class StatementWatch:
@@ -72,7 +76,8 @@ class StatementWatch:
 class TransactionWatch(StatementWatch):
     """Watches for dropped coroutines that hold the transaction itself, as after `save_order(tx)` without `await`.
 
-    Such a coroutine may only want the gid. So it counts if its own code calls `enlist`, or if nothing was enlisted.
+    Such a coroutine may only want the gid. So it counts if its code calls `enlist` or passes the transaction on, or if
+    nothing was enlisted.
     """
 
     def __init__(self) -> None:
@@ -80,12 +85,17 @@ class TransactionWatch(StatementWatch):
         self._suspicion: str | None = None
 
     def notice(self, coroutine: Coroutine[Any, Any, Any]) -> bool:
-        """Records a mistake and returns True if the dropped `coroutine` would have enlisted a branch."""
+        """Records a mistake and returns True if the dropped `coroutine` could have enlisted a branch."""
         if not self.is_running or not holds(coroutine, self._connections):
             return False
         code: CodeType = coroutine.cr_code  # type: ignore[attr-defined]  # only native coroutines are reported
         mistake = f"{code.co_qualname}() was called without await, so it did not run"
-        if _calls_enlist(code):
+        if _calls_enlist(code) or any(
+            _passes_on(value, attributes, self._connections)
+            for name, value in getcoroutinelocals(coroutine).items()
+            if leads_to([value], self._connections)
+            for attributes in _uses(code, name)
+        ):
             self.fail(mistake)
             return True
         self._suspicion = self._suspicion or mistake
@@ -99,6 +109,28 @@ class TransactionWatch(StatementWatch):
 
 def _calls_enlist(code: CodeType) -> bool:
     return "enlist" in code.co_names or any(_calls_enlist(each) for each in code.co_consts if type(each) is CodeType)
+
+
+def _uses(code: CodeType, variable: str) -> Iterator[tuple[str, ...]]:
+    """For each use of `variable` in `code` and its nested functions, the attributes that are read from it."""
+    yield from (load.attributes for load in loads_in(code) if load.variable == variable and not load.is_capture)
+    if "super" in code.co_names and variable in code.co_varnames[:1]:
+        yield ()  # `super()` takes `self` without loading it
+    for nested in code.co_consts:
+        if type(nested) is CodeType and variable in nested.co_freevars:
+            yield from _uses(nested, variable)
+
+
+def _passes_on(value: object, attributes: tuple[str, ...], wanted: tuple[object, ...]) -> bool:
+    """Whether an expression hands one of `wanted` to other code, as `self.tx` does and `self.tx.gid` does not."""
+    for name in attributes:
+        if any(value is each for each in wanted):
+            return False
+        found = getattr_static(value, name, _MISSING)  # `getattr` could run the application's code
+        if found is _MISSING or hasattr(type(found), "__get__"):
+            break  # a method, a property or `__getattr__` receives `value`
+        value = found
+    return leads_to([value], wanted)
 
 
 def _not_awaited(mistake: str) -> RuntimeError:

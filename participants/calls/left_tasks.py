@@ -6,15 +6,14 @@ counts as `POSSIBLE`.
 """
 
 import asyncio
-import dis
 from enum import IntEnum
 from functools import lru_cache
-from itertools import pairwise
 from types import CodeType, CoroutineType
 from typing import Any, Final
 
 from .references import holds, leads_to
 from .running import RunningCall
+from .variable_loads import loads_in
 
 _IDENTIFIERS: Final = frozenset({"gid", "branch", "idempotency_key"})
 """The attributes of a branch that stay valid after its operation has ended."""
@@ -53,15 +52,11 @@ def use_of_branch(task: asyncio.Task[Any], call: RunningCall) -> Use:
 @lru_cache(maxsize=_CACHED_VARIABLES)
 def _use_of_variable(code: CodeType, name: str) -> Use:
     use = Use.NONE
-    instructions = (each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG")
-    for instruction, following in pairwise(instructions):
-        if not any(kind in instruction.opname for kind in ("LOAD_FAST", "LOAD_DEREF", "LOAD_CLOSURE")):
+    for load in loads_in(code):
+        if load.variable != name:
             continue
-        # Since Python 3.13, one instruction can name two variables. The following instruction applies to the second.
-        *first, last = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
-        reads_attribute = following.opname in ("LOAD_ATTR", "LOAD_METHOD")
-        if last == name and reads_attribute and following.argval not in _IDENTIFIERS:
-            return Use.CERTAIN
-        if name in first or (last == name and not reads_attribute):
+        if not load.attributes:
             use = Use.POSSIBLE
+        elif load.attributes[0] not in _IDENTIFIERS:
+            return Use.CERTAIN
     return use

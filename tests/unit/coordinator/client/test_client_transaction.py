@@ -517,14 +517,76 @@ async def test_a_missing_await_on_a_function_that_enlists_aborts(client: Client)
     assert orders.done == ["begin", "close"]
 
 
-async def test_a_missing_await_that_leaves_the_transaction_empty_aborts(client: Client) -> None:
-    async def place_order(tx: ApplicationTransaction) -> None:
-        await save_stock(tx)
+async def place_order(tx: ApplicationTransaction) -> None:
+    await save_stock(tx)
 
-    with pytest.raises(RuntimeError, match=r"place_order\(\) was called without await"):
+
+async def place_orders(tx: ApplicationTransaction) -> None:
+    await asyncio.gather(*(save_stock(tx) for _ in range(1)))
+
+
+async def decorated(*arguments: Any, **options: Any) -> None:
+    await save_stock(*arguments, **options)
+
+
+async def notify(tx: ApplicationTransaction, outbox: list[str]) -> None:
+    outbox.extend(f"{tx.gid}: {name}" for name in ("ann", "bob"))
+
+
+@dataclass
+class Shop:
+    tx: ApplicationTransaction
+    outbox: list[str] = field(default_factory=list)
+
+    async def save(self) -> None:
+        await save_stock(self.tx)
+
+    async def order(self) -> None:
+        await self.save()
+
+    async def notify(self) -> None:
+        self.outbox.append(self.tx.gid)
+
+
+class Outlet(Shop):
+    async def save(self) -> None:
+        await super().save()
+
+
+@pytest.mark.parametrize(
+    "helper",
+    [
+        pytest.param(place_order, id="argument"),
+        pytest.param(place_orders, id="closure"),
+        pytest.param(decorated, id="decorator"),
+        pytest.param(lambda tx: decorated(tx=tx), id="decorator with a keyword"),
+        pytest.param(lambda tx: Shop(tx).save(), id="attribute"),
+        pytest.param(lambda tx: Shop(tx).order(), id="method"),
+        pytest.param(lambda tx: Outlet(tx).save(), id="super"),
+    ],
+)
+async def test_a_missing_await_on_a_function_that_passes_the_transaction_on_aborts(client: Client, helper: Any) -> None:
+    orders = Source()
+    with pytest.raises(RuntimeError, match="was called without await"):
+        async with client.transaction() as tx, tx.enlist("orders", orders):
+            helper(tx)
+    assert tx.result.aborted
+    assert orders.done == ["begin", "close"]
+
+
+@pytest.mark.parametrize("helper", [lambda tx: notify(tx, []), lambda tx: Shop(tx).notify()])
+async def test_a_missing_await_on_a_function_that_only_reads_the_gid_warns(client: Client, helper: Any) -> None:
+    async with client.transaction() as tx, tx.enlist("orders", Source()):
+        with pytest.warns(RuntimeWarning, match="never awaited"):
+            helper(tx)
+    assert tx.result.committed
+
+
+async def test_a_missing_await_that_leaves_the_transaction_empty_aborts(client: Client) -> None:
+    with pytest.raises(RuntimeError, match=r"notify\(\) was called without await"):
         async with client.transaction() as tx:
             with pytest.warns(RuntimeWarning, match="never awaited"):
-                place_order(tx)
+                notify(tx, [])
     assert tx.result.aborted
 
 
