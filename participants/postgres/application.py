@@ -33,16 +33,25 @@ _TIMEOUTS_VALID_S: Final = 1.0
 
 _ENDED: Final = "the transaction was ended within its block"
 
-_BEGIN: Final = "BEGIN; SET outlast.branch TO ended; COMMIT; BEGIN{level}; SET LOCAL outlast.branch TO open"
+_BEGIN: Final = (
+    "BEGIN; SET outlast.branch TO ended; COMMIT; BEGIN{level}; SET LOCAL outlast.branch TO open;"
+    " SET LOCAL transaction_deferrable FROM CURRENT"
+)
 """Begins a transaction whose end can be noticed, even if the application begins another one.
 
-COMMIT and ROLLBACK, with or without AND CHAIN, restore the variable's session value. `RESET ALL` also removes the local
-value, but leaves the variable empty; the session value tells the two cases apart. Unlike a query, SET takes no
+COMMIT and ROLLBACK, with or without AND CHAIN, restore the variable's session value. Unlike a query, SET takes no
 snapshot, so the application can still run `SET TRANSACTION`.
+
+An empty variable is ambiguous. Either the application has run `RESET ALL` in this transaction, or a pooler has given it
+a new transaction in a session that was reset. `transaction_deferrable` tells the two apart: `RESET ALL` skips that
+setting, so its source is `session` until the transaction ends. Its value does not change. Reading the source is slow,
+so only the ambiguous case does it.
 """
 
 _REQUIRE_SAME_TRANSACTION: Final = (
-    f"SELECT (CASE WHEN current_setting('outlast.branch', true) IN ('open', '') THEN NULL ELSE '{_ENDED}' END)::int"
+    "SELECT (CASE WHEN CASE current_setting('outlast.branch', true) WHEN 'open' THEN true WHEN '' THEN"  # noqa: S608
+    " (SELECT source = 'session' FROM pg_show_all_settings() WHERE name = 'transaction_deferrable')"
+    f" END THEN NULL ELSE '{_ENDED}' END)::int"
 )
 """Fails, quoting `_ENDED`, unless the transaction is still the one that `_BEGIN` began."""
 

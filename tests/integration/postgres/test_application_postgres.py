@@ -67,6 +67,9 @@ class TestPostgres(ApplicationContract):
             ("ROLLBACK; BEGIN", asyncpg.InterfaceError),
             ("COMMIT AND CHAIN", asyncpg.InterfaceError),
             ("ROLLBACK AND CHAIN", asyncpg.InterfaceError),
+            # Behind PgBouncer, the next transaction can begin in a session that another client has reset.
+            ("ROLLBACK; RESET ALL; COMMIT; BEGIN", asyncpg.InterfaceError),
+            ("RESET ALL; COMMIT AND CHAIN", asyncpg.InterfaceError),
         ],
     )
     async def test_a_transaction_that_failed_or_was_ended_is_not_prepared(
@@ -90,6 +93,16 @@ class TestPostgres(ApplicationContract):
             await bank.take(connection, "ann", 10)
             await connection.execute("RESET ALL")
         assert await bank.balance("ann") == 90
+
+    @pytest.mark.parametrize("deferrable", ["on", "off"])
+    async def test_a_branch_keeps_the_default_deferrable_mode(
+        self, bank: Bank, client: Client, deferrable: str
+    ) -> None:
+        async with bank.pool() as pool, pool.acquire() as connection:
+            await connection.execute(f"SET default_transaction_deferrable TO {deferrable}")
+            async with client.transaction(wait="ended") as tx, tx.enlist("bank", connection):
+                await connection.execute("RESET ALL")
+                assert await connection.fetchval("SHOW transaction_deferrable") == deferrable
 
     async def test_a_read_only_branch_is_refused_without_waiting_for_writers(self, bank: Bank, client: Client) -> None:
         async with bank.pool() as pool, pool.acquire() as writer, writer.transaction(isolation="serializable"):
