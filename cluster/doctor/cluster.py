@@ -512,7 +512,7 @@ def _heuristic(txn: Mapping[str, Any]) -> Finding:
 
 
 def _incomplete(sagas: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
-    """Report all incomplete sagas in one finding, because a restore may produce thousands."""
+    """Report all possibly incomplete sagas in one finding, because a restore may produce thousands."""
     if not sagas:
         return
     gid = sagas[0]["gid"]
@@ -521,12 +521,12 @@ def _incomplete(sagas: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
         code="incomplete_saga",
         where=f"transaction {gid}" if len(sagas) == 1 else f"{len(sagas)} transactions, such as {gid}",
         what=(
-            "after a restore, the saga turned out to be committed although the backup lacked it: the steps after the "
-            "decision may be missing, and will not be run automatically"
+            "the saga may be incomplete: it has committed, but the restored backup lacked it. Participants record only "
+            "the steps that have started, so Outlast cannot tell whether any later steps are missing"
         ),
         todo=(
             f"check which steps are done (outlast tx show {gid}; to list all such sagas: outlast tx list "
-            f"--heuristic), and perform the missing ones manually; then run outlast tx acknowledge {gid}"
+            f"--heuristic), and perform any missing ones manually; then run outlast tx acknowledge {gid}"
         ),
         since=min((at for txn in sagas if (at := seconds_of(txn["decided_at"])) is not None), default=None),
         about=tuple(txn["gid"] for txn in sagas),
