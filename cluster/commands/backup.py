@@ -323,8 +323,6 @@ def _still_open(found: dict[str, Any]) -> int:
     return complain(
         f"the backup is restored, but the reconciliation is still waiting for {names}. It continues in the "
         "background; check it with `outlast restore --status`. Register the new URL of a participant that has moved, "
-        "or exclude one with --without. If this is not the first restore since the backup was taken, read "
-        '"Repeated restores" in `outlast help BACKUP` before you start a participant, because committed transactions '
-        "could be rolled back",
+        "or exclude one with --without",
         UNKNOWN,
     )

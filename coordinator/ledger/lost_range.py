@@ -10,6 +10,10 @@ epoch that a lost cluster can have reached. No gid is issued twice, and particip
 an old one. If the cluster's generation shows that other restores followed the backup, the base also lies above the
 epochs that those can have used, in case no participant responds.
 
+The generation does not reveal every earlier restore, because an operator may reuse it. If a participant does not report
+its epoch, the base therefore also includes an offset from the wall clock (`offset_by_clock`). Two such restores are
+then unlikely to share an epoch, in which the second would presume that the transactions of the first had aborted.
+
 **The range.** Between the oldest undecided transaction in the backup and the base, a gid that is not in the table may
 have existed and committed. Nothing is presumed about it. Queries get "not known yet" until the participants reveal the
 outcome (`coordinator.restore.reconcile`), or all have shown that they hold no prepared branch of it. The range is then
@@ -35,6 +39,15 @@ EPOCH_MARGIN: Final = 100_000
 
 EPOCH_MAX: Final = 9_999_999
 """The highest epoch: a gid has room for seven digits."""
+
+EPOCH_USABLE_MAX: Final = 2**22 - 1
+"""The highest epoch whose gids Outlast's own participants accept (`wire.NUMBER_LIMIT`)."""
+
+CLOCK_OFFSETS: Final = range(1_000, 50_000)
+"""The offsets that the wall clock selects from. The lowest leaves room for the elections of a restore without one."""
+
+_RESTORE_STEP_MAX: Final = EPOCH_MARGIN + CLOCK_OFFSETS.stop
+"""The most that one restore adds to the highest epoch that it knows."""
 
 _RESTORES_ASSUMED_MAX: Final = 10
 """Limits the epochs that a restore skips, because an operator may raise the generation by far more than one."""
@@ -84,12 +97,25 @@ def base_above(*epochs: int) -> int | None:
     return base if base + EPOCH_MARGIN <= EPOCH_MAX else None
 
 
-def epoch_after_restores(epoch: int, restores: int) -> int:
-    """The epoch base of a cluster that had reached `epoch`, and was then restored this many times.
+def offset_by_clock(base: int, wall_ms: int) -> int:
+    """Raise an epoch base by an offset that grows by one per second, unless the usable epochs are about to run out.
 
-    The result is limited so that it leaves room for one more restore. A result that was limited can be too low.
+    A gid has too few epochs for the whole timestamp, so the offset wraps around every 13.6 hours. That also limits the
+    effect of a wrong clock. A later restore can thus get a lower base than an earlier one. Participants then reject its
+    prepares, and it presumes nothing about the higher epochs, so the operator can safely restore again.
     """
-    return min(epoch + min(restores, _RESTORES_ASSUMED_MAX) * EPOCH_MARGIN, EPOCH_MAX - 2 * EPOCH_MARGIN)
+    if base + _RESTORE_STEP_MAX > EPOCH_USABLE_MAX:
+        return base
+    return base + CLOCK_OFFSETS[wall_ms // 1000 % len(CLOCK_OFFSETS)]
+
+
+def epoch_after_restores(epoch: int, restores: int) -> int:
+    """The highest epoch base of a cluster that had reached `epoch`, and was then restored this many times.
+
+    The result is limited so that it leaves usable epochs for one more restore. It can then be too low.
+    """
+    assumed = epoch + min(restores, _RESTORES_ASSUMED_MAX) * _RESTORE_STEP_MAX
+    return min(assumed, EPOCH_USABLE_MAX - _RESTORE_STEP_MAX - EPOCH_MARGIN)
 
 
 def last_of(epoch: int) -> int:

@@ -95,7 +95,7 @@ class NameCheck:
         await asyncio.gather(*self._queries, return_exceptions=True)
 
     async def highest_epoch(self, participants: Iterable[Participant]) -> tuple[int, list[str]]:
-        """The highest epoch that these participants report in time (0 if none), and the names of the silent ones."""
+        """The highest epoch that these participants report in time (0 if none), and the names of the others."""
         asked = list(participants)
         highest, silent = 0, {participant.name for participant in asked}
 
@@ -103,9 +103,10 @@ class NameCheck:
             nonlocal highest
             with contextlib.suppress(NoAnswer):  # reconciliation reports why the participant does not respond
                 body = await self._questions.get(participant, f"/branches?gid={Gid(self._ledger.cluster, 1, 0)}")
-                silent.discard(participant.name)
-                epoch = whole(body.get("epoch")) or 0
-                if base_above(epoch) is not None:  # one faulty participant must not make the restore impossible
+                epoch = whole(body.get("epoch"))
+                # The field is optional, and one faulty participant must not make the restore impossible.
+                if epoch is not None and base_above(epoch) is not None:
+                    silent.discard(participant.name)
                     highest = max(highest, epoch)
 
         with contextlib.suppress(TimeoutError):

@@ -35,7 +35,7 @@ from ...errors import (
     Unprocessable,
 )
 from ...ledger.backup_file import CopyBroken, CopyHeader, CopyReader, cut, written
-from ...ledger.lost_range import EPOCH_MARGIN, base_above, epoch_after_restores
+from ...ledger.lost_range import EPOCH_USABLE_MAX, base_above, epoch_after_restores, offset_by_clock
 from ...ledger.verdicts import Applied, Verdict
 from ...protocol.entries import CopyInstalled, CopyPiece
 from ...reading.json_text import json_bytes
@@ -197,17 +197,22 @@ class BackupRoutes(RouteGroup):
                 f"the epoch after the restore would be too large for a gid (the backup has epoch {header.epoch}): "
                 "use a cluster with another name"
             )
+        if base >= EPOCH_USABLE_MAX:
+            # Not an error, because custom participants may accept every epoch that fits into a gid.
+            _log.error(
+                "ALARM: the restored cluster starts above epoch %d, but Outlast's own participants reject epochs above "
+                "%d with status 400. Restore again with a lower --above-epoch, or use a cluster with another name",
+                base,
+                EPOCH_USABLE_MAX,
+            )
         if silent:
-            # Not an error: a first restore is safe, and must be possible when a participant is lost for good.
-            is_limited = assumed < header.epoch + restores * EPOCH_MARGIN
+            # Not an error, because a restore must be possible when a participant is lost for good.
+            base = offset_by_clock(base, self._clock.wall_ms())
             _log.warning(
-                "restoring without the highest epoch of %s (no response). That is safe if %s. Otherwise, committed "
-                "transactions could be rolled back: stop all nodes, then start the participants, and restore again "
-                "with a higher generation (`outlast help BACKUP`)",
+                "%s did not report an epoch, so the restore starts above epoch %d, which is estimated from the "
+                "generation and the wall clock (`outlast help BACKUP`)",
                 ", ".join(silent),
-                "this is the first restore since the backup was taken"
-                if is_limited
-                else "every restore, including this one, has used a new generation",
+                base,
             )
         return base
 

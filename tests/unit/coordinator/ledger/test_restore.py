@@ -11,7 +11,15 @@ from outlast.coordinator.ledger import ledger_state, packed
 from outlast.coordinator.ledger.backup_file import NO_DIGEST, chained, cut
 from outlast.coordinator.ledger.commands import encode_command
 from outlast.coordinator.ledger.ledger import Ledger
-from outlast.coordinator.ledger.lost_range import EPOCH_MARGIN, EPOCH_MAX, base_above, epoch_after_restores
+from outlast.coordinator.ledger.lost_range import (
+    CLOCK_OFFSETS,
+    EPOCH_MARGIN,
+    EPOCH_MAX,
+    EPOCH_USABLE_MAX,
+    base_above,
+    epoch_after_restores,
+    offset_by_clock,
+)
 from outlast.coordinator.ledger.outcomes_by_key import _OUTLINE
 from outlast.coordinator.ledger.snapshot_format import RECORDS
 from outlast.coordinator.ledger.verdicts import Knowledge, Verdict
@@ -37,6 +45,8 @@ from outlast.coordinator.protocol.entries import (
 from outlast.coordinator.protocol.invariants import check
 from outlast.coordinator.protocol.messages import Gid
 from outlast.coordinator.protocol.transaction import Decision, StepKind, Transaction, VoteKind
+from outlast.coordinator.reading.json_text import Malformed
+from outlast.coordinator.wire import gid_in
 
 unpackb = msgpack.unpackb
 QUICK = settings(deadline=None, derandomize=True, database=None, max_examples=60)
@@ -247,10 +257,22 @@ def test_the_epoch_base_must_be_above_the_epochs_of_the_backup():
     assert base_above(EPOCH_MAX - 2 * EPOCH_MARGIN + 1) is None
 
 
-def test_a_large_jump_of_the_generation_leaves_epochs_for_later_restores():
+def test_a_large_jump_of_the_generation_leaves_epochs_that_participants_accept():
     assert epoch_after_restores(3, 0) == 3
-    assert epoch_after_restores(3, 2025) == 3 + 10 * EPOCH_MARGIN
-    assert base_above(epoch_after_restores(EPOCH_MAX - 3 * EPOCH_MARGIN, 5)) is not None
+    assert epoch_after_restores(3, 2025) == epoch_after_restores(3, 10) < EPOCH_USABLE_MAX // 2
+    base = offset_by_clock(base_above(epoch_after_restores(3_500_000, 2025)), -1)
+    assert gid_in(f"test-{base + EPOCH_MARGIN}-0", "gid").epoch <= EPOCH_USABLE_MAX
+    assert gid_in(f"test-{EPOCH_USABLE_MAX}-0", "gid")
+    with pytest.raises(Malformed):
+        gid_in(f"test-{EPOCH_USABLE_MAX + 1}-0", "gid")
+
+
+@pytest.mark.parametrize("wall_ms", [-1, 0, 1_800_000_000_000, 2**63])
+def test_no_clock_moves_the_base_past_the_next_generation_or_the_usable_epochs(wall_ms):
+    base = base_above(3)
+    assert base + CLOCK_OFFSETS.start <= offset_by_clock(base, wall_ms) <= epoch_after_restores(3, 1)
+    for high in (EPOCH_USABLE_MAX - EPOCH_MARGIN, EPOCH_MAX - EPOCH_MARGIN):
+        assert offset_by_clock(high, wall_ms) == high
 
 
 def test_a_participant_that_moved_before_the_restore_keeps_its_new_url():

@@ -7,9 +7,9 @@ import pytest
 from msgspec import structs
 
 from outlast import Refuse
-from outlast.cluster.local.ports import free_ports
 from outlast.cluster.replication.memory_log import MemoryLog
 from outlast.coordinator.ledger.ledger import Ledger
+from outlast.coordinator.ledger.lost_range import CLOCK_OFFSETS
 from outlast.coordinator.ledger.verdicts import Participant
 from outlast.coordinator.levels import NEWEST
 from outlast.coordinator.protocol.entries import Enlisted, Reconciled
@@ -28,7 +28,7 @@ from tests.support.nodes import configs, running
 from tests.support.participants import hang, honest, http
 from tests.support.silent_participant import Silent
 from tests.support.waiting import eventually
-from tests.unit.coordinator.restore.life import Life
+from tests.unit.coordinator.restore.life import Life, Stopped
 
 # ------------------------------------------------------------------------------------------------ the rules
 
@@ -232,7 +232,7 @@ async def test_reported_outcomes_survive_a_restore_and_new_work_is_accepted(worl
     async with Life(world) as life:
         answer = await life.restore()
         assert answer["restored"]["transactions"] == 3
-        assert answer["epoch_base"] == answer["restored"]["epoch"] + 100_000
+        assert answer["epoch_base"] >= answer["restored"]["epoch"] + 100_000
         await life.register()
         for number, txn in enumerate(world.told):
             assert (await life.node.show(txn["gid"]))["decision"] == "commit"
@@ -561,7 +561,8 @@ async def test_a_second_restore_of_a_backup_reconciles_the_first_and_issues_new_
     monkeypatch.setattr(reused_name, "RESTORE_WAIT_S", 30.0)
     async with Life(world) as life:
         await life.register()
-        await life.restore()
+        answer = await life.restore()
+        assert answer["epoch_base"] == answer["restored"]["epoch"] + 100_000
         first = Gid.parse((await life.node.submit("a", "b", wait="ended")).json["gid"])
     torn = str(Gid("test", first.epoch, 9))
     for manager, branch in ((world.a, "a"), (world.b, "b")):
@@ -577,51 +578,79 @@ async def test_a_second_restore_of_a_backup_reconciles_the_first_and_issues_new_
         assert await world.states(torn) == {torn: "cc"}
 
 
+WRAPS_AT_S = 50_000 * len(CLOCK_OFFSETS)
+"""A time in 2047 at which the clock's offset returns to its lowest value."""
+
+
+async def half_committed(world, epoch):
+    """The gid of a transaction that is committed at `a`, and still prepared at `b`."""
+    gid = str(Gid("test", epoch, 9))
+    for manager, branch in ((world.a, "a"), (world.b, "b")):
+        await world.say(manager, Prepare(gid=gid, branch=branch, payload=b"1"), epoch=epoch)
+    await world.commit(world.a, gid)
+    return gid
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("records_stay", "rounds_follow_at_once")
-async def test_a_second_restore_reconciles_the_first_even_if_no_participant_reports_its_epoch(world, caplog):
-    async with Life(world) as life:
-        first = await life.restore()
-    epoch = first["epoch_base"] + 1
-    torn = str(Gid("test", epoch, 9))
-    for manager, branch in ((world.a, "a"), (world.b, "b")):
-        await world.say(manager, Prepare(gid=torn, branch=branch, payload=b"1"), epoch=epoch)
-    await world.commit(world.a, torn)
-    life = Life(world)
-    life.generation = 3
-    async with life:
-        for name in "ab":
-            await life.node.register(name, f"http://127.0.0.1:{free_ports(1)[0]}")
-        assert (await life.restore())["epoch_base"] > epoch
-        assert "without the highest epoch of a, b (no response)" in caplog.text
-        assert await life.outcome(torn) == "not_known_yet"
+@pytest.mark.parametrize(
+    ("generations", "later_s"),
+    [((2, 3), -60), ((2, 2), 20), ((2026, 2027), 20)],
+    ids=["next generation, clock set back", "same generation", "large jump"],
+)
+async def test_a_second_restore_reconciles_the_first_even_if_no_participant_reports_its_epoch(
+    world, caplog, generations, later_s
+):
+    first, second = Life(world, Stopped(WRAPS_AT_S + 30)), Life(world, Stopped(WRAPS_AT_S + 30 + later_s))
+    first.generation, second.generation = generations
+    async with first:
+        torn = await half_committed(world, await first.restore_without_participants() + 1)
+    async with second:
+        await second.restore_without_participants()
+        assert await second.outcome(torn) == "not_known_yet"
+        assert "a, b did not report an epoch" in caplog.text
+        await second.register()
+        await second.closed()
+        assert await world.states(torn) == {torn: "cc"}
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("records_stay", "rounds_follow_at_once")
+async def test_a_restore_below_the_epochs_of_an_earlier_one_leaves_its_branches_to_the_next(world, monkeypatch):
+    monkeypatch.setattr(reused_name, "RESTORE_WAIT_S", 30.0)
+    async with Life(world, Stopped(WRAPS_AT_S - 10)) as life:
+        epoch = await life.restore_without_participants() + 1
+    torn = await half_committed(world, epoch)
+    async with Life(world, Stopped(WRAPS_AT_S + 10)) as life:
+        assert await life.restore_without_participants() < epoch - 1
         await life.register()
+        await life.closed()
+        assert await life.outcome(torn) != "aborted"
+        assert await world.states(torn) == {torn: "cp"}
+    async with Life(world, Stopped(WRAPS_AT_S + 30)) as life:
+        await life.register()
+        await life.restore()
         await life.closed()
         assert await world.states(torn) == {torn: "cc"}
 
 
 @pytest.mark.slow
-async def test_after_a_large_jump_of_the_generation_a_restore_warns_that_it_may_reuse_epochs(world, caplog):
-    life = Life(world)
-    life.generation = 2026
-    async with life:
-        for name in "ab":
-            await life.node.register(name, f"http://127.0.0.1:{free_ports(1)[0]}")
-        await life.restore()
-        assert "a, b (no response). That is safe if this is the first restore since the backup" in caplog.text
+async def test_a_restore_above_the_epochs_that_participants_accept_is_an_alarm(world, caplog):
+    async with Life(world) as life:
+        reply = await life.node.call("POST", "/v1/restore?above_epoch=5000000", raw=world.copy)
+        assert reply.json["epoch_base"] == 5_100_000
+        assert "ALARM: the restored cluster starts above epoch 5100000" in caplog.text
 
 
 @pytest.mark.slow
 async def test_a_second_restore_refuses_a_participant_of_the_first_that_it_could_not_ask(world, monkeypatch):
     monkeypatch.setattr(reused_name, "WAIT_S", 30.0)
-    async with Life(world) as life:
-        await life.restore()
+    async with Life(world, Stopped(WRAPS_AT_S)) as life:
+        await life.restore_without_participants()
         await life.register()
         first = Gid.parse((await life.node.submit("a", "b", wait="ended")).json["gid"])
-    async with Life(world) as life:
-        for name in "ab":
-            await life.node.register(name, f"http://127.0.0.1:{free_ports(1)[0]}")
-        await life.restore()
+    async with Life(world, Stopped(WRAPS_AT_S)) as life:
+        await life.restore_without_participants()
         await life.register()
         reply = await life.node.submit("a", "b")
         assert (reply.status, reply.code) == (409, "cluster_name_reused")
@@ -637,7 +666,7 @@ async def test_a_hanging_or_faulty_participant_does_not_prevent_a_restore(world,
         await life.node.register("a", life.servers[0].url)
         await life.node.register("b", scripted.url)
         answer = await life.restore()
-        assert answer["epoch_base"] == answer["restored"]["epoch"] + 100_000
+        assert answer["epoch_base"] - answer["restored"]["epoch"] - 100_000 in CLOCK_OFFSETS
 
 
 @pytest.mark.slow
@@ -655,9 +684,7 @@ async def test_a_higher_epoch_than_ours_is_an_alarm(world, caplog):
     await world.prepare(world.a, "test-5-1")
     await world.say(world.a, Abort(gid="test-5-9", branch="a"), epoch=900_000)
     async with Life(world) as life:
-        for name in "ab":  # the restore cannot ask them for their epochs
-            await life.node.register(name, f"http://127.0.0.1:{free_ports(1)[0]}")
-        await life.restore()
+        await life.restore_without_participants()
         await life.register()
         await eventually(lambda: "restore again with --above-epoch 900000" in caplog.text)
 
