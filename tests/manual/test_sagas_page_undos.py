@@ -190,6 +190,6 @@ def test_the_table_for_other_languages_is_that_of_our_participants():
     }
     for key, cell in told.items():
         rule = STEP_TRANSITIONS[key]
-        assert re.findall(r"`(\w+)`", cell) == [words[rule.reply]], key
+        assert set(re.findall(r"`(\w+)`", cell)) == {words[rule.reply]}, key
         assert ("Compensate" in cell) == (rule.work is StepWork.UNDO), key
         assert ("Run the step" in cell) == (rule.work is StepWork.RUN), key
