@@ -114,11 +114,13 @@ class _Start:
         self._worked_s = process.processor_s
 
     async def listens(self, caller: Caller) -> bool:
-        """Whether this process responds, as opposed to another one that already had the port."""
+        """Whether this process has started and responds, as opposed to another one that already had the port."""
         try:
             answer = await caller.once("GET", self._url, within_s=1.0)
         except Unreachable:
             return False
+        if answer.retry_after_s is not None:
+            return False  # a node responds while it is still reading its log, which it may then reject
         return answer.status < 500 and listens(self.process.pid, self._port)
 
     def judge(self) -> None:

@@ -191,6 +191,8 @@ class Driver:
             on_take_over=self._take_over,
             on_step_down=self._step_down,
         )
+        self.has_started = False
+        """Whether the log has been opened and accepted."""
         self._next_round: asyncio.TimerHandle | None = None
         self._housekeeper = Housekeeper(
             config=config,
@@ -363,6 +365,7 @@ class Driver:
         self._ledger.on_applied = self.applied
         self._ledger.on_restored = self.restored
         await self._log.start(self._ledger, self.leadership.changed)
+        self.has_started = True
         self._housekeeper.note_restore()  # the snapshot may come from a restore
         self._housekeep()
 

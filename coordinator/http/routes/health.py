@@ -95,7 +95,11 @@ class Health(RouteGroup):
         return leadership.leader is not None and self._ledger.epoch == self._ledger.epoch_base + leadership.term
 
     async def _healthz(self, _request: Request) -> HttpResponse:
-        return answer({"status": "ok"})
+        response = answer({"status": "ok"})
+        if self._driver.has_started:
+            return response
+        # The status stays 200, because a liveness probe must not kill a node that is replaying a long log.
+        return HttpResponse(response.status, {**response.headers, "Retry-After": "1"}, response.body)
 
     async def _readyz(self, _request: Request) -> HttpResponse:
         if not self._is_ready():

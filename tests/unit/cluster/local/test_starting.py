@@ -1,15 +1,21 @@
 """Tests that a starting process is waited for as long as it makes progress."""
 
+import asyncio
 import socket
 import time
 from pathlib import Path
 
 import pytest
 
+from outlast.cluster.http_client import Caller
 from outlast.cluster.local import starting
 from outlast.cluster.local.ports import free_ports
-from outlast.cluster.local.process import Process, ProcessTrouble, Program
+from outlast.cluster.local.process import Identity, Process, ProcessTrouble, Program
 from outlast.cluster.local.starting import listening
+from outlast.cluster.replication.clock import SystemClock
+from outlast.cluster.replication.memory_log import MemoryLog
+from outlast.coordinator.node import Node
+from tests.support.nodes import configs
 from tests.support.participants import ScriptedParticipant
 
 SERVES = "import http.server as http; http.test(http.SimpleHTTPRequestHandler, port={port}, bind='127.0.0.1')"
@@ -79,3 +85,33 @@ async def test_the_same_port_on_another_address_is_not_a_conflict(tmp_path: Path
 async def test_an_early_exit_is_reported_with_its_reason(tmp_path: Path) -> None:
     with pytest.raises(ProcessTrouble, match="n1 exited before it started listening: SystemExit: no room"):
         await start(tmp_path, "raise SystemExit('no room')")
+
+
+async def test_a_node_that_is_still_reading_its_log_has_not_started(tmp_path: Path) -> None:
+    """It may yet reject the log, so `outlast start` must not report success."""
+    reading, read = asyncio.Event(), asyncio.Event()
+
+    class SlowLog(MemoryLog):
+        async def start(self, machine, on_leadership):
+            reading.set()
+            await read.wait()
+            await super().start(machine, on_leadership)
+
+    config = configs()[0]
+    node = Node(config, SlowLog(config.node), SystemClock())
+    process = Process("n1", Program(module="unused", arguments=(), log=tmp_path / "log.txt"), owner=None)
+    process.adopt(Identity.mine())
+    url = f"{config.me.url}/healthz"
+    watch = starting._Start(process, url)
+    node_start = asyncio.create_task(node.start())
+    try:
+        await reading.wait()
+        async with Caller() as caller:
+            assert (await caller.once("GET", url, within_s=30)).status == 200
+            assert not await watch.listens(caller)
+        read.set()
+        await listening({process: url})
+    finally:
+        read.set()
+        await node_start
+        await node.stop()
