@@ -7,6 +7,7 @@
     leaves a task that only reads the branch's identifiers        does not wait
     leaves a task that may or may not use the branch              waits briefly; a later use raises an alarm
     never awaits a statement, or a coroutine holding the branch   not_awaited
+    does the same in a thread to which it has handed the branch   not_awaited
     never enters or never leaves a block                          not_entered
     runs two statements at once                                   concurrent_statements
     is a generator function                                       is_generator
@@ -26,8 +27,8 @@ from .left_tasks import Use, use_of_branch
 from .outcomes import Refuse, Started
 from .outside_writes import watch_libraries
 from .placement import Placement
-from .references import is_unstarted, never_awaited, tasks_of, watch_dropped_coroutines
-from .running import OutsideWrites, RunningCall, current_call
+from .references import is_unstarted, never_awaited, tasks_of, unfinished_elsewhere, watch_dropped_coroutines
+from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
 from .threaded import NEEDS_THE_LOOP, ThreadedCall, no_thread
 from .tracking import not_entered, with_of
 
@@ -61,6 +62,7 @@ class Call(NamedTuple):
         call = self._begin(branch)
         call.in_thread = True
         token = current_call.set(call)
+        calls_by_branch[id(call.branch)] = call
         try:
             value = self.function(branch)
             if inspect.iscoroutine(value):
@@ -74,6 +76,7 @@ class Call(NamedTuple):
             raise _driver_error(error)  # noqa: B904  # it may have a cause of its own
         finally:
             call.over = True
+            calls_by_branch.pop(id(call.branch), None)
             current_call.reset(token)
         return _returned(call, value, self.check_result)
 
@@ -100,6 +103,7 @@ class Call(NamedTuple):
     async def _completed(self, call: RunningCall, deadline_s: float) -> Any:
         references = sys.getrefcount(call.branch)
         token = current_call.set(call)
+        calls_by_branch[id(call.branch)] = call
         try:
             if self.placement is None or self.placement.on_loop or not hasattr(call.branch, "synchronous"):
                 value = self.function(call.branch)
@@ -124,6 +128,7 @@ class Call(NamedTuple):
             raise
         finally:
             call.over = True
+            calls_by_branch.pop(id(call.branch), None)
             current_call.reset(token)
         return value
 
@@ -175,6 +180,10 @@ def _expected_use(task: asyncio.Task[Any], call: RunningCall, value: object) -> 
 
 def _discard_unstarted(call: RunningCall, error: BaseException) -> None:
     """Disposes of the statements that a failed call has not run."""
+    for coroutine in filter(is_unstarted, call.elsewhere.copy().values()):
+        if isinstance(error, TypeError | AttributeError):
+            unfinished_elsewhere(call, coroutine)
+        coroutine.close()
     if not call.unstarted:
         return
     tasks: dict[object, asyncio.Task[Any]] = {task.get_coro(): task for task in tasks_of(call)}
@@ -222,6 +231,9 @@ def _require_complete(call: RunningCall, value: object) -> None:
     """Raises `Refuse` if the function, which has returned `value`, left work undone."""
     if isinstance(value, GeneratorType | AsyncGeneratorType):
         call.fail("is_generator", "returned a generator, whose code does not run: use return instead of yield")
+    for coroutine in call.elsewhere.copy().values():
+        if inspect.getcoroutinestate(coroutine) != inspect.CORO_CLOSED:
+            unfinished_elsewhere(call, coroutine)
     for coroutine in call.unstarted.values():
         if is_unstarted(coroutine):
             never_awaited(call, coroutine)

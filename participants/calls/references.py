@@ -14,8 +14,8 @@ from inspect import CORO_CREATED, getcoroutinestate
 from types import CellType, FunctionType, ModuleType
 from typing import Any, Final
 
-from .dropped import on_dropped_coroutine
-from .running import RunningCall, current_call
+from .dropped import is_off_loop, on_dropped_coroutine, on_returned_coroutine
+from .running import RunningCall, calls_by_branch, current_call
 
 _DEPTH: Final = 2
 """How many objects may lie between a coroutine's variable and the branch, as in `self.repository.branch`."""
@@ -33,16 +33,33 @@ _SHARED: Final = (type, ModuleType, asyncio.AbstractEventLoop, asyncio.Future, R
 def watch_dropped_coroutines() -> None:
     """From now on, a coroutine that holds the branch and is dropped without being awaited fails the running call."""
     on_dropped_coroutine(_notice)
+    on_returned_coroutine(current_call, _record_result)
 
 
 def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
     call = current_call.get()
     if call is not None and call.restarts:
         return True
-    if call is None or call.over or not holds(coroutine, (call.branch, *call.lent)) or _deferred(call, coroutine):
+    if call is not None and _concerns(call, coroutine):
+        report = never_awaited
+    elif not is_off_loop():
         return False
-    never_awaited(call, coroutine)
+    else:
+        call = next((each for each in calls_by_branch.copy().values() if _concerns(each, coroutine)), None)
+        report = unfinished_elsewhere
+    if call is None or _deferred(call, coroutine):
+        return False
+    report(call, coroutine)
     return True
+
+
+def _concerns(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> bool:
+    return not call.over and holds(coroutine, (call.branch, *call.lent))
+
+
+def _record_result(call: RunningCall | None, coroutine: Coroutine[Any, Any, Any]) -> None:
+    if call is not None and _concerns(call, coroutine):
+        call.elsewhere[coroutine] = coroutine
 
 
 def _deferred(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> bool:
@@ -65,6 +82,16 @@ def never_awaited(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> Non
         f"called {getattr(coroutine, '__qualname__', coroutine)}() without await, so it did not run: await it in"
         " an `async def` (not on SQLite). A plain function that mentions async code gets a synchronous branch only if"
         " it annotates the branch as SyncPostgresBranch or SyncMariaDbBranch",
+    )
+
+
+def unfinished_elsewhere(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> None:
+    """Fails `call` because of `coroutine`, which comes from another thread or from a task that is not the call's."""
+    call.fail(
+        "not_awaited",
+        f"called {getattr(coroutine, '__qualname__', coroutine)}() in another thread or task, and nothing awaited it:"
+        " await it in the function itself, or make the function and its helpers plain `def`s, which run in a thread"
+        " with a synchronous branch",
     )
 
 

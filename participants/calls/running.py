@@ -1,7 +1,8 @@
 """The state of a *call*: one execution of an operation, a compensation or another registered function.
 
 The state is kept in a context variable, so it follows a function into its tasks and into threads that copy the context
-(`asyncio.to_thread`, `sync_to_async`), and never reaches a view that runs in the same process.
+(`asyncio.to_thread`, `sync_to_async`), and never reaches a view that runs in the same process. Other threads
+and tasks find the call through its branch.
 """
 
 import asyncio
@@ -44,6 +45,7 @@ class RunningCall:
         "blocks",
         "branch",
         "busy",
+        "elsewhere",
         "failed",
         "in_batch",
         "in_thread",
@@ -70,6 +72,8 @@ class RunningCall:
         """The first mistake. It fails the call even if the function catches the exception."""
         self.unstarted: dict[object, Coroutine[Any, Any, Any]] = {}
         """Statements that were created and have not begun to run."""
+        self.elsewhere: dict[object, Coroutine[Any, Any, Any]] = {}
+        """Coroutines that must not be left unfinished, and that other threads or unrelated tasks have created."""
         self.blocks: dict[object, str] = {}
         """Blocks that were created and have not been left, each with the name of the method that made it."""
         self.lent: list[Any] = []
@@ -99,6 +103,15 @@ class RunningCall:
 
 
 current_call: Final[ContextVar[RunningCall | None]] = ContextVar("outlast_call", default=None)
+
+calls_by_branch: Final[dict[int, RunningCall]] = {}
+"""The calls in progress, by the `id` of their branch. Several threads change it, so iterate over a copy."""
+
+
+def call_of(branch: object) -> RunningCall | None:
+    """The call that `branch` was given to, even in a thread or task that lacks the call's context."""
+    call = current_call.get()
+    return call if call is not None and call.branch is branch else calls_by_branch.get(id(branch))
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from .outcomes import Refuse
-from .running import RunningCall, current_call, used_too_late
+from .running import RunningCall, call_of, current_call, used_too_late
 
 _T = TypeVar("_T")
 _Statement = TypeVar("_Statement", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -43,17 +43,31 @@ def statement(method: _Statement) -> _Statement:
         finally:
             call.busy = None
 
-    run.__qualname__ = name
+    async def run_elsewhere(call: RunningCall, key: object, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        """Unlike `run`, does not record the task, which may be a shared worker that must not be joined or cancelled."""
+        try:
+            if call.over:
+                raise used_too_late(call.branch, call)
+            return await method(call.branch, *arguments, **options)
+        finally:
+            del call.elsewhere[key]
+
+    run.__qualname__ = run_elsewhere.__qualname__ = name
 
     class Bound(partial[Any]):
         """A partial of the method, so that `inspect` and `mock` still see a coroutine function."""
 
         def __call__(self, /, *arguments: Any, **options: Any) -> Any:
-            call, branch = current_call.get(), self.args[0]
-            if call is None or call.branch is not branch:
+            branch = self.args[0]
+            if branch.ended:  # raised here, because the caller may be a thread that never awaits the statement
+                raise used_too_late(branch)
+            if (call := call_of(branch)) is None:
                 return method(branch, *arguments, **options)
             key = object()
-            coroutine = call.unstarted[key] = run(call, key, arguments, options)
+            if call is current_call.get():
+                coroutine = call.unstarted[key] = run(call, key, arguments, options)
+            else:
+                coroutine = call.elsewhere[key] = run_elsewhere(call, key, arguments, options)
             return coroutine
 
     class Descriptor:
@@ -69,17 +83,17 @@ def block(method: _Block) -> _Block:
     @wraps(method)
     def create(branch: object, /, *arguments: Any, **options: Any) -> AbstractAsyncContextManager[Any]:
         manager = method(branch, *arguments, **options)
-        call = current_call.get()
-        if call is None or call.branch is not branch or call.over:
+        call = call_of(branch)
+        if call is None or call.over:
             return manager
         return _TrackedBlock(call, f"branch.{method.__name__}", manager)
 
     return cast("_Block", create)
 
 
-def lend(connection: object) -> None:
-    """Tells the running call that its function has direct access to the driver's connection."""
-    call = current_call.get()
+def lend(branch: object, connection: object) -> None:
+    """Tells the call of `branch` that its function has direct access to the driver's connection."""
+    call = call_of(branch)
     if call is not None and not any(each is connection for each in call.lent):
         call.lent.append(connection)
 
@@ -98,8 +112,8 @@ def with_of(call: RunningCall) -> str:
 
 def tracked(branch: object, name: str, manager: AbstractContextManager[_T]) -> AbstractContextManager[_T]:
     """Like `block`, for a context manager that the method `name` of a synchronous branch has made."""
-    call = current_call.get()
-    return manager if call is None or call.branch is not branch else TrackedSyncBlock(call, name, manager)
+    call = call_of(branch)
+    return manager if call is None else TrackedSyncBlock(call, name, manager)
 
 
 class TrackedSyncBlock(Generic[_T]):

@@ -1,7 +1,10 @@
 """Whatever a function starts on its branch completes there, or the function fails with a reason that says why."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import Context
 from types import SimpleNamespace
 
 import pytest
@@ -158,6 +161,120 @@ async def test_work_that_can_complete_does_so_inside_the_branch(bench, function)
     for paid, role in enumerate(ROLES, 1):
         assert await run_as(bench, role, function) is None, role
         assert await bench.balance("ann") == 100 - paid
+
+
+def in_executor(function, *arguments):
+    return asyncio.get_running_loop().run_in_executor(None, function, *arguments)
+
+
+async def statement_in_an_executor(branch):
+    await in_executor(plain_def, branch)
+
+
+async def statement_returned_by_an_executor(branch):
+    await in_executor(returns_an_awaitable, branch)
+
+
+async def helper_as_the_target_of_a_thread(branch):
+    thread = threading.Thread(target=pay_later, args=[branch])
+    thread.start()
+    await in_executor(thread.join)
+
+
+async def helper_given_to_to_thread(branch):
+    await asyncio.to_thread(pay_later, branch)
+
+
+async def helper_whose_job_outlives_the_function(branch):
+    with ThreadPoolExecutor() as pool:
+        job = pool.submit(pay_later, branch)
+    asyncio.get_running_loop().call_later(60, job.done)
+
+
+async def session_in_an_executor(branch):
+    def pay():
+        session.execute(text(PAY))
+
+    async with branch.session() as session:
+        await in_executor(pay)
+
+
+async def block_in_an_executor(branch):
+    await in_executor(branch.session)
+
+
+@pytest.mark.parametrize(
+    ("function", "mistake"),
+    [
+        (statement_in_an_executor, "not_awaited: work called branch.execute() in another thread"),
+        (statement_returned_by_an_executor, "not_awaited: work called branch.execute() in another thread"),
+        (helper_as_the_target_of_a_thread, "not_awaited: work called pay_later() in another thread"),
+        (helper_given_to_to_thread, "not_awaited: work called pay_later() in another thread"),
+        (helper_whose_job_outlives_the_function, "not_awaited: work called pay_later() in another thread"),
+        (session_in_an_executor, "not_awaited: work called AsyncSession.execute() in another thread"),
+        (block_in_an_executor, "not_entered: work called branch.session()"),
+    ],
+)
+async def test_work_that_another_thread_did_not_run_is_refused(bench, function, mistake):
+    assert str(await run_as(bench, "operation", function)).startswith(mistake)
+
+
+async def test_a_thread_cannot_drop_a_statement_on_the_connection(postgres_bench):
+    async def work(branch):
+        await in_executor(lambda: plain_def(branch.connection))
+
+    assert str(await run_as(postgres_bench, "operation", work)).startswith("not_awaited: ")
+
+
+async def test_a_thread_may_run_statements_on_the_loop_or_hand_them_back(bench):
+    async def work(branch):
+        loop = asyncio.get_running_loop()
+        await in_executor(lambda: asyncio.run_coroutine_threadsafe(branch.execute(PAY), loop).result())
+        await (await in_executor(returns_an_awaitable, branch))
+        await (await asyncio.to_thread(pay_later, branch))
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == 97
+
+
+@pytest.mark.filterwarnings("ignore:coroutine 'pay_later' was never awaited")
+async def test_a_helper_may_be_cancelled_before_it_starts(bench):
+    async def work(branch):
+        asyncio.create_task(asyncio.wait_for(pay_later(branch), 60)).cancel()
+        await branch.execute(PAY)
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == 99
+
+
+async def test_a_shared_worker_may_run_a_statement_and_outlive_the_operation(bench):
+    branches = asyncio.Queue()
+
+    async def serve():
+        while True:
+            await (await branches.get()).execute(PAY)
+            branches.task_done()
+
+    async def work(branch):
+        branches.put_nowait(branch)
+        await branches.join()
+
+    worker = asyncio.create_task(serve(), context=Context())
+    assert await run_as(bench, "operation", work) is None
+    assert worker.cancel()
+    assert await bench.balance("ann") == 99
+
+
+async def test_a_thread_that_creates_a_statement_too_late_raises_an_alarm(bench, caplog):
+    branches = []
+
+    async def work(branch):
+        branches.append(branch)
+
+    assert await run_as(bench, "operation", work) is None
+    with pytest.raises(RuntimeError, match="the operation is over"):
+        await in_executor(plain_def, branches[0])
+    assert "left work behind that used the branch too late" in caplog.text
 
 
 class Base(DeclarativeBase):
