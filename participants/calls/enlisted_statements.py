@@ -10,24 +10,29 @@ from contextvars import ContextVar
 from inspect import getattr_static, getcoroutinelocals
 from types import CodeType
 from typing import Any, Final
+from weakref import ref
 
-from .dropped import on_dropped_coroutine
-from .references import holds, leads_to
+from .dropped import is_off_loop, on_dropped_coroutine, on_returned_coroutine
+from .references import holds, is_unstarted, leads_to
 from .variable_loads import loads_in
 
 _watches: Final[ContextVar[tuple["StatementWatch", ...]]] = ContextVar("outlast_statement_watches", default=())
+
+_running: Final[set[ref["StatementWatch"]]] = set()
+"""All running watches, for threads that lack the context. Several threads change it, so iterate over a copy."""
 
 _MISSING: Final = object()
 
 
 class StatementWatch:
-    """Watches one branch, in the task that has enlisted it and in the tasks that this one creates."""
+    """Watches one branch, in the task that has enlisted it, in the tasks that this one creates, and in threads."""
 
     def __init__(self) -> None:
         self._connections: tuple[object, ...] = ()
         self._transaction: object = None
         self._is_harmless: Callable[[str], bool] | None = None
         self._mistake: str | None = None
+        self._results: list[Coroutine[Any, Any, Any]] = []
 
     def start(
         self, transaction: object, *connections: object, is_harmless: Callable[[str], bool] | None = None
@@ -40,8 +45,10 @@ class StatementWatch:
         """
         self._transaction, self._connections, self._is_harmless = transaction, connections, is_harmless
         on_dropped_coroutine(_notice)
+        on_returned_coroutine(_watches, _record_result)
         # Branches are closed by another task, which cannot reset the variable. So stopped watches are removed here.
         _watches.set((*(watch for watch in _watches.get() if watch.is_running), self))
+        _running.add(ref(self, _running.discard))
 
     @property
     def is_running(self) -> bool:
@@ -50,7 +57,9 @@ class StatementWatch:
 
     def stop(self) -> None:
         """Stops watching, and releases all references to the branch."""
+        self._check_results()
         self._transaction, self._connections, self._is_harmless = None, (), None
+        _running.discard(ref(self))
 
     def notice(self, coroutine: Coroutine[Any, Any, Any]) -> bool:
         """Records a mistake and returns True if the dropped `coroutine` would have worked in the branch."""
@@ -63,12 +72,23 @@ class StatementWatch:
         self.fail(f"{name}() was called without await, so it did not run")
         return True
 
+    def record_result(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        """Remembers a coroutine that a thread has returned, and that the application may still await."""
+        if holds(coroutine, self._connections):
+            self._results.append(coroutine)
+
+    def _check_results(self) -> None:
+        while self._results:
+            if is_unstarted(coroutine := self._results.pop()) and self.notice(coroutine):
+                coroutine.close()
+
     def fail(self, mistake: str) -> None:
         """Records a mistake. Only the first one is reported."""
         self._mistake = self._mistake or mistake
 
     def require_awaited(self) -> None:
         """Raises RuntimeError if work in the branch was lost."""
+        self._check_results()
         if self._mistake is not None:
             raise _not_awaited(self._mistake)
 
@@ -138,4 +158,10 @@ def _not_awaited(mistake: str) -> RuntimeError:
 
 
 def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
-    return any(watch.notice(coroutine) for watch in _watches.get())
+    watches = [each() for each in _running.copy()] if is_off_loop() else _watches.get()
+    return any(watch is not None and watch.notice(coroutine) for watch in watches)
+
+
+def _record_result(watches: tuple[StatementWatch, ...], coroutine: Coroutine[Any, Any, Any]) -> None:
+    for watch in watches:
+        watch.record_result(coroutine)

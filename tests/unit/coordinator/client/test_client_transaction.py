@@ -517,6 +517,29 @@ async def test_a_missing_await_on_a_function_that_enlists_aborts(client: Client)
     assert orders.done == ["begin", "close"]
 
 
+async def test_a_missing_await_in_another_thread_aborts(client: Client) -> None:
+    def work() -> None:
+        save_stock(tx)
+
+    with pytest.raises(RuntimeError, match=r"save_stock\(\) was called without await"):
+        async with client.transaction() as tx, tx.enlist("orders", Source()):
+            await asyncio.get_running_loop().run_in_executor(None, work)
+    assert tx.result.aborted
+
+
+async def test_an_async_function_given_to_to_thread_aborts(client: Client) -> None:
+    with pytest.raises(RuntimeError, match=r"save_stock\(\) was called without await"):
+        async with client.transaction() as tx, tx.enlist("orders", Source()):
+            await asyncio.to_thread(save_stock, tx)
+    assert tx.result.aborted
+
+
+async def test_a_coroutine_that_a_thread_returns_may_be_awaited(client: Client) -> None:
+    async with client.transaction() as tx:
+        await (await asyncio.to_thread(save_stock, tx))
+    assert tx.result.committed
+
+
 async def place_order(tx: ApplicationTransaction) -> None:
     await save_stock(tx)
 
