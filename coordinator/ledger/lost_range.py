@@ -102,7 +102,7 @@ def offset_by_clock(base: int, wall_ms: int) -> int:
 
     A gid has too few epochs for the whole timestamp, so the offset wraps around every 13.6 hours. That also limits the
     effect of a wrong clock. A later restore can thus get a lower base than an earlier one. Participants then reject its
-    prepares, and it presumes nothing about the higher epochs, so the operator can safely restore again.
+    prepares, and it presumes nothing about the higher epochs. Its reconciliation tells the operator to restore again.
     """
     if base + _RESTORE_STEP_MAX > EPOCH_USABLE_MAX:
         return base

@@ -9,10 +9,14 @@ The range is closed after two consecutive rounds in which all participants answe
 prepared or undecided. It takes two because a prepare may have been in flight during the first. Between them, all
 participants are told that the range is over.
 
+The range stays open while a participant has seen a higher epoch than this cluster's. That participant refuses all new
+work, and may hold prepared branches above the range, which only another restore can reconcile.
+
 Everything that is not logged is soft state, so a new leader starts with a fresh round.
 """
 
 import asyncio
+import contextlib
 import logging
 import ssl
 from collections import Counter
@@ -32,7 +36,6 @@ from ..protocol.entries import Enlisted, LostRangeNoted, Reconciled
 from ..protocol.messages import Gid
 from ..protocol.registry import SAGA
 from ..protocol.transaction import Decision, Transaction
-from ..reading.json_text import whole
 from .questions import NoAnswer, ParticipantQueries
 from .reconcile import (
     Found,
@@ -71,12 +74,14 @@ class _View:
 
     exhaustive: whether `prepared` is complete.
     prepared: its prepared branches in the lost range, by gid.
+    newer_epoch: the highest epoch that it has seen, if that is higher than this node's.
     """
 
     answered: bool = False
     exhaustive: bool = False
     can_tell: bool | None = None
     trouble: str | None = None
+    newer_epoch: int | None = None
     prepared: dict[str, list[str]] = field(default_factory=dict)
 
 
@@ -109,8 +114,6 @@ class Inquiry:
         """The end of the lost range, once all participants have been told that it is over."""
         self.rounds = 0
         """How often participants were asked."""
-        self._ahead: dict[str, int] = {}
-        """The participants that know a newer epoch than this node does, with that epoch."""
         self._alarmed: set[str] = set()
 
     def start(self) -> None:
@@ -143,7 +146,7 @@ class Inquiry:
             "undecided": len(open_ones),
             "prepared": len({gid for view in self._views.values() for gid in view.prepared}),
             "settled": self._counts(),
-            "waiting_for": sorted({name for names in self._waits.values() for name in names} | self._silent(lost)),
+            "waiting_for": sorted({name for names in self._waits.values() for name in names} | self._awaited(lost)),
             "participants": {
                 name: {
                     "answered": view.answered,
@@ -158,8 +161,8 @@ class Inquiry:
     def _counts(self) -> dict[str, int]:
         return {name: self._settled[name] for name in ("committed", "aborted", "forgotten")}
 
-    def _silent(self, lost: LostRange) -> set[str]:
-        return {name for name, view in self._views.items() if not view.answered and name not in lost.without}
+    def _awaited(self, lost: LostRange) -> set[str]:
+        return {name for name, view in self._views.items() if not view.answered or view.newer_epoch} - set(lost.without)
 
     # -------------------------------------------------------------------------------------------- rounds
 
@@ -219,7 +222,8 @@ class Inquiry:
         progress = await self._carry_out(judged)
         known = not self._undecided(lost) and self._sagas.over(asked, lost)
         quiet = known and all(
-            name in without or (view.exhaustive and not view.prepared) for name, view in self._views.items()
+            name in without or (view.exhaustive and not view.prepared and not view.newer_epoch)
+            for name, view in self._views.items()
         )
         self._quiet = self._quiet + 1 if quiet else 0
         if self._quiet >= _QUIET_ROUNDS and self._fenced != lost.high and not lost.without:
@@ -287,7 +291,7 @@ class Inquiry:
     # -------------------------------------------------------------------------------------------- queries
 
     async def _look(self, participant: Participant, lost: LostRange) -> _View:
-        """Ask a participant which branches of the range it holds prepared."""
+        """Ask a participant which branches of the range it holds prepared, and which epoch it has seen."""
         bound = Gid.of_number(self._ledger.cluster, lost.high + 1)
         try:
             body = await self._sagas.look(participant, lost, f"/branches?before={bound}")
@@ -302,6 +306,14 @@ class Inquiry:
         total = body.get("total", len(rows))
         # A branch that is still at work may be prepared a moment later.
         view.exhaustive = total == len(rows) and body.get("working", 0) == 0
+        with contextlib.suppress(NoAnswer):  # custom participants need not support this query
+            epoch = await self.questions.epoch(participant)
+            if epoch is not None and epoch > self._ledger.epoch:
+                view.newer_epoch = epoch
+                view.trouble = (
+                    f"it has heard from epoch {epoch}, but this cluster is at epoch {self._ledger.epoch}; restore "
+                    f'again with --above-epoch {epoch} ("Repeated restores" in `outlast help BACKUP`)'
+                )
         return view
 
     async def _fence(self, asked: dict[str, Participant], lost: LostRange) -> bool:
@@ -348,11 +360,10 @@ class Inquiry:
             if not self._views[name].answered:
                 return  # it has stopped answering since
             try:
-                answers, epoch = await self.questions.known(asked[name], gids)
+                answers = await self.questions.known(asked[name], gids)
             except NoAnswer as error:
                 self._views[name].answered, self._views[name].trouble = False, str(error)
                 return
-            self._heard_epoch(name, epoch)
             for gid, records in answers.items():
                 told[name, gid] = records
                 self._views[name].can_tell = records.can_tell
@@ -368,16 +379,15 @@ class Inquiry:
         )
         return told
 
-    def _heard_epoch(self, name: str, said: object) -> None:
-        epoch = whole(said)
-        if epoch is not None and epoch > self._ledger.epoch and name not in self._alarmed:
-            self._ahead[name] = epoch
-
     async def _report_newer_epochs(self) -> None:
         """Log an alarm for each participant that knows an epoch beyond this cluster's. Raises `OutlastError`."""
-        if not self._ahead:
+        ahead = {
+            name: view.newer_epoch
+            for name, view in self._views.items()
+            if view.newer_epoch and name not in self._alarmed
+        }
+        if not ahead:
             return
-        ahead, self._ahead = self._ahead, {}
         # The epoch may be that of this node's own successor: a deposed leader gets no notice.
         await self._driver.leadership.barrier()
         for name, epoch in ahead.items():

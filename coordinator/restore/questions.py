@@ -75,13 +75,13 @@ class ParticipantQueries:
 
     # -------------------------------------------------------------------------------------------- about transactions
 
-    async def known(
-        self, participant: Participant, gids: Sequence[str]
-    ) -> tuple[Mapping[str, ParticipantRecords], object]:
-        """Return the participant's records of these transactions, and the newest epoch that it has seen.
+    async def epoch(self, participant: Participant) -> int | None:
+        """The highest epoch that the participant has seen, or None if it does not report one. Raises `NoAnswer`."""
+        body = await self.get(participant, f"/branches?gid={Gid(self._ledger.cluster, 1, 0)}")
+        return whole(body.get("epoch"))
 
-        Raises `NoAnswer`.
-        """
+    async def known(self, participant: Participant, gids: Sequence[str]) -> Mapping[str, ParticipantRecords]:
+        """Return the participant's records of these transactions. Raises `NoAnswer`."""
         body = await self.get(participant, "/branches?" + "&".join(f"gid={quote(gid)}" for gid in gids))
         rows = self.rows(body)
         floor, ended = body.get("floor"), body.get("ended")
@@ -99,7 +99,7 @@ class ParticipantQueries:
                 tells_steps=body.get("steps") is True,
                 saga_ended=gid in sagas_ended,
             )
-        return answers, body.get("epoch")
+        return answers
 
     async def results(self, participant: Participant, gid: str) -> Mapping[str, bytes]:
         """The results of the saga's steps that are done at this participant. Raises `NoAnswer`."""

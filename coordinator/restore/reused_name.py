@@ -102,8 +102,7 @@ class NameCheck:
         async def ask(participant: Participant) -> None:
             nonlocal highest
             with contextlib.suppress(NoAnswer):  # reconciliation reports why the participant does not respond
-                body = await self._questions.get(participant, f"/branches?gid={Gid(self._ledger.cluster, 1, 0)}")
-                epoch = whole(body.get("epoch"))
+                epoch = await self._questions.epoch(participant)
                 # The field is optional, and one faulty participant must not make the restore impossible.
                 if epoch is not None and base_above(epoch) is not None:
                     silent.discard(participant.name)

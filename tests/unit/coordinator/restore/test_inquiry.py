@@ -616,7 +616,7 @@ async def test_a_second_restore_reconciles_the_first_even_if_no_participant_repo
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("records_stay", "rounds_follow_at_once")
-async def test_a_restore_below_the_epochs_of_an_earlier_one_leaves_its_branches_to_the_next(world, monkeypatch):
+async def test_a_restore_below_the_epochs_of_an_earlier_one_stays_open_and_asks_for_another(world, monkeypatch, caplog):
     monkeypatch.setattr(reused_name, "RESTORE_WAIT_S", 30.0)
     async with Life(world, Stopped(WRAPS_AT_S - 10)) as life:
         epoch = await life.restore_without_participants() + 1
@@ -624,7 +624,15 @@ async def test_a_restore_below_the_epochs_of_an_earlier_one_leaves_its_branches_
     async with Life(world, Stopped(WRAPS_AT_S + 10)) as life:
         assert await life.restore_without_participants() < epoch - 1
         await life.register()
-        await life.closed()
+        remedy, node = f"restore again with --above-epoch {epoch}", life.node.node
+        await eventually(lambda: remedy in caplog.text or node.ledger.lost is None)
+        enough = node.inquiry.rounds + 2 * inquiry._QUIET_ROUNDS
+        await eventually(lambda: node.inquiry.rounds > enough or node.ledger.lost is None)
+        status = await life.status()
+        assert status["open"]
+        assert "a" in status["waiting_for"]
+        assert remedy in status["participants"]["a"]["trouble"]
+        assert f"ALARM: a has heard from epoch {epoch}" in caplog.text
         assert await life.outcome(torn) != "aborted"
         assert await world.states(torn) == {torn: "cp"}
     async with Life(world, Stopped(WRAPS_AT_S + 30)) as life:
