@@ -10,12 +10,13 @@ function that writes inside a SELECT goes undetected. So do the writes of a thre
 once the operation has returned: such a thread may be a worker that serves others.
 """
 
+import concurrent.futures
 import re
 import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from functools import cache, wraps
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -83,17 +84,28 @@ def _watch_threads() -> None:
     """Links threads and jobs of thread pools to their call, because neither gets a copy of the context."""
     submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
     start = threading.Thread.start
+    interpreter_pool = getattr(concurrent.futures, "InterpreterPoolExecutor", ())  # since Python 3.14
+
+    def start_outside_call(thread: threading.Thread) -> None:
+        """In free-threaded Python, a thread inherits the context. It may outlive the call and serve others."""
+        current_call.set(None)
+        _submitted_by.set(None)
+        _submitting.set(False)
+        start(thread)
 
     @wraps(start)
     def start_linked(thread: threading.Thread) -> None:
         if (call := _watched_call()) is not None and not _submitting.get():
             _started_by[thread] = call
-        start(thread)
+        if getattr(sys.flags, "thread_inherit_context", False):
+            copy_context().run(start_outside_call, thread)
+        else:
+            start(thread)
 
     @wraps(submit)
     def linked(pool: ThreadPoolExecutor, job: Callable[..., Any], /, *arguments: Any, **options: Any) -> Future[Any]:
         call = _watched_call()
-        if call is None:
+        if call is None or isinstance(pool, interpreter_pool):  # a closure cannot be sent to another interpreter
             return submit(pool, job, *arguments, **options)
 
         def run() -> Any:

@@ -1,7 +1,10 @@
 """A write that bypasses the branch is refused before it runs, or raises an alarm where a refusal is impossible."""
 
 import asyncio
+import concurrent.futures
 import sqlite3
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -162,6 +165,38 @@ async def test_a_django_write_in_a_thread_pool_raises_an_alarm(bench, with_djang
         assert "wrote through Django's connection" in alarm
         pool.submit(with_django(create)).result()  # the application's own job, in the same thread
     assert alarms(caplog) == []
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="InterpreterPoolExecutor is new in Python 3.14")
+async def test_an_operation_may_use_an_interpreter_pool(sqlite_bench):
+    with concurrent.futures.InterpreterPoolExecutor(1) as pool:
+        assert pool.submit(abs, -1).result() == 1  # starts the interpreter outside the operation's time limit
+        work = paying_and(sqlite_bench, lambda: pool.submit(abs, -1).result())
+        assert await run_as(sqlite_bench, "operation", work) is None
+
+
+SHARED_POOL = """
+from concurrent.futures import ThreadPoolExecutor
+from sqlalchemy import create_engine, text
+from outlast.participants.calls.call import Call
+from outlast.participants.calls.running import OutsideWrites, recorded_alarms
+
+def write():
+    with create_engine("sqlite://").begin() as connection:
+        connection.execute(text("CREATE TABLE visit(id integer)"))
+
+with ThreadPoolExecutor(1) as pool, recorded_alarms() as alarms:
+    Call("first", lambda branch: pool.submit(abs, -1).result(), OutsideWrites.REFUSED).run(object())
+    pool.submit(write).result()
+    Call("second", lambda branch: pool.submit(write).result(), OutsideWrites.REFUSED).run(object())
+print(*(alarm.split()[0] for alarm in alarms))
+"""
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="threads can inherit the context since Python 3.14")
+def test_a_pool_thread_does_not_inherit_the_call_that_started_it():
+    command = [sys.executable, "-X", "thread_inherit_context=1", "-c", SHARED_POOL]
+    assert subprocess.check_output(command, text=True) == "second\n"
 
 
 async def test_django_reads_are_allowed(bench, with_django, caplog):
