@@ -17,6 +17,7 @@ delay the answer. Only tasks that have already run a statement are waited for th
 """
 
 import asyncio
+import gc
 import inspect
 import sys
 from collections.abc import Callable
@@ -162,7 +163,12 @@ async def _wait_for_tasks(call: RunningCall, value: object, deadline_s: float) -
     now_s = asyncio.get_running_loop().time
     give_up_s = now_s() + min(_POSSIBLE_USE_WITHIN_S, (deadline_s - now_s()) / 2)
     while call.mistake is None:
-        uses = {task: _expected_use(task, call, value) for task in tasks_of(call)}
+        tasks = list(tasks_of(call))
+        for task in tasks:
+            call.elsewhere.pop(task.get_coro(), None)  # a thread has returned the coroutine, and now a task runs it
+            if task.cancelling():
+                _close_arguments(task.get_coro())
+        uses = {task: _expected_use(task, call, value) for task in tasks}
         call.tasks.update(task for task, use in uses.items() if use is Use.CERTAIN)
         if await _joined(call):
             continue
@@ -170,6 +176,18 @@ async def _wait_for_tasks(call: RunningCall, value: object, deadline_s: float) -
         if not possible or now_s() >= give_up_s:
             return
         await asyncio.wait(possible, timeout=give_up_s - now_s())
+
+
+def _close_arguments(cancelled: object) -> None:
+    """Closes the coroutines given to one that is cancelled before it starts, as in `wait_for(debit(branch), 5)`.
+
+    Otherwise they would be dropped, which looks like a missing `await`.
+    """
+    if type(cancelled) is CoroutineType and is_unstarted(cancelled):
+        for argument in gc.get_referents(cancelled):
+            if type(argument) is CoroutineType and is_unstarted(argument):
+                _close_arguments(argument)
+                argument.close()
 
 
 def _expected_use(task: asyncio.Task[Any], call: RunningCall, value: object) -> Use:

@@ -247,6 +247,33 @@ async def test_a_helper_may_be_cancelled_before_it_starts(bench):
     assert await bench.balance("ann") == 99
 
 
+@pytest.mark.parametrize("payment", [pay_later, returns_an_awaitable])
+async def test_the_last_statement_may_cancel_a_task_that_has_not_started(bench, payment):
+    async def work(branch):
+        await branch.execute(PAY)
+        asyncio.create_task(asyncio.wait_for(asyncio.wait_for(payment(branch), 60), 60)).cancel()
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == 99
+
+
+async def test_a_coroutine_that_a_thread_returns_may_become_a_background_task(bench):
+    committed, tasks = asyncio.Event(), []
+
+    async def notify(branch):
+        await committed.wait()
+        return branch.gid
+
+    async def work(branch):
+        tasks.append(asyncio.create_task(await asyncio.to_thread(notify, branch)))
+        tasks.append(asyncio.create_task(await asyncio.to_thread(pay_later, branch)))
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == 99
+    committed.set()
+    await asyncio.gather(*tasks)
+
+
 async def test_a_shared_worker_may_run_a_statement_and_outlive_the_operation(bench):
     branches = asyncio.Queue()
 
