@@ -167,10 +167,13 @@ async def test_a_django_write_in_a_thread_pool_raises_an_alarm(bench, with_djang
     assert alarms(caplog) == []
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="InterpreterPoolExecutor is new in Python 3.14")
-async def test_an_operation_may_use_an_interpreter_pool(sqlite_bench):
-    with concurrent.futures.InterpreterPoolExecutor(1) as pool:
-        assert pool.submit(abs, -1).result() == 1  # starts the interpreter outside the operation's time limit
+THREAD_POOLS = [name for name in ("ThreadPoolExecutor", "InterpreterPoolExecutor") if hasattr(concurrent.futures, name)]
+
+
+@pytest.mark.parametrize("kind", THREAD_POOLS)
+async def test_an_operation_may_use_every_kind_of_thread_pool(sqlite_bench, kind):
+    with getattr(concurrent.futures, kind)(1) as pool:
+        assert pool.submit(abs, -1).result() == 1  # starts the worker outside the operation's time limit
         work = paying_and(sqlite_bench, lambda: pool.submit(abs, -1).result())
         assert await run_as(sqlite_bench, "operation", work) is None
 
@@ -193,8 +196,8 @@ print(*(alarm.split()[0] for alarm in alarms))
 """
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="threads can inherit the context since Python 3.14")
 def test_a_pool_thread_does_not_inherit_the_call_that_started_it():
+    # Before Python 3.14, the option has no effect, and threads never inherit the context.
     command = [sys.executable, "-X", "thread_inherit_context=1", "-c", SHARED_POOL]
     assert subprocess.check_output(command, text=True) == "second\n"
 
