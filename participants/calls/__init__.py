@@ -12,6 +12,8 @@
     sync_branch     the base class of the branches that functions receive in a thread
     tracking        sees the statements and blocks that a function starts on an async branch
     dropped         reports coroutines that are dropped without being awaited
+    new_tasks       follows the coroutines that tasks take as arguments or return
+    patching        wraps methods of the standard library
     references      finds the coroutines and tasks that hold a branch
     left_tasks      decides whether a task that is still running will use the branch
     variable_loads  reads from bytecode what a function does with its variables

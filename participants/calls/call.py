@@ -5,6 +5,7 @@
     returns a coroutine or another awaitable                      awaits it (on SQLite: is_async)
     leaves a task that uses the branch                            waits for the task, and fails with its exception
     leaves a task that only reads the branch's identifiers        does not wait
+    leaves a shared worker that has run its statements            waits until the worker is free
     leaves a task that may or may not use the branch              waits briefly; a later use raises an alarm
     never awaits a statement, or a coroutine holding the branch   not_awaited
     does the same in a thread to which it has handed the branch   not_awaited
@@ -17,18 +18,25 @@ delay the answer. Only tasks that have already run a statement are waited for th
 """
 
 import asyncio
-import gc
 import inspect
 import sys
 from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
-from .left_tasks import Use, use_of_branch
+from .left_tasks import Use, is_free_worker, use_of_branch
+from .new_tasks import is_unstarted
 from .outcomes import Refuse, Started
 from .outside_writes import watch_libraries
 from .placement import Placement
-from .references import is_unstarted, never_awaited, tasks_of, unfinished_elsewhere, watch_dropped_coroutines
+from .references import (
+    close_cancelled,
+    never_awaited,
+    tasks_of,
+    unfinished_elsewhere,
+    watch_dropped_coroutines,
+    watch_new_tasks,
+)
 from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
 from .threaded import NEEDS_THE_LOOP, ThreadedCall, no_thread
 from .tracking import not_entered, with_of
@@ -38,6 +46,9 @@ _CANCEL_WITHIN_S: Final = 1.0
 
 _POSSIBLE_USE_WITHIN_S: Final = 1.0
 """How long a call waits for tasks that may never use its branch, but at most half of the time that it has left."""
+
+_WORKER_POLL_S: Final = 0.005
+"""How often a call checks whether a task that it is waiting for has turned out to be a shared worker."""
 
 _CLOCK_RESOLUTION_S: Final = 0.002
 """By how much a timer of the event loop may be early."""
@@ -83,6 +94,7 @@ class Call(NamedTuple):
 
     async def run_async(self, branch: object, within_s: float) -> Any:
         """Like `run`, on an async branch. Also raises `TimeoutError` after `within_s`."""
+        watch_new_tasks()
         call = self._begin(branch)
         try:
             deadline_s = asyncio.get_running_loop().time() + within_s
@@ -129,6 +141,7 @@ class Call(NamedTuple):
             raise
         finally:
             call.over = True
+            call.followed.forget()
             calls_by_branch.pop(id(call.branch), None)
             current_call.reset(token)
         return value
@@ -163,11 +176,10 @@ async def _wait_for_tasks(call: RunningCall, value: object, deadline_s: float) -
     now_s = asyncio.get_running_loop().time
     give_up_s = now_s() + min(_POSSIBLE_USE_WITHIN_S, (deadline_s - now_s()) / 2)
     while call.mistake is None:
-        tasks = list(tasks_of(call))
+        close_cancelled(call)
+        tasks = [task for task in tasks_of(call) if not is_free_worker(task, call)]
         for task in tasks:
             call.elsewhere.pop(task.get_coro(), None)  # a thread has returned the coroutine, and now a task runs it
-            if task.cancelling():
-                _close_arguments(task.get_coro())
         uses = {task: _expected_use(task, call, value) for task in tasks}
         call.tasks.update(task for task, use in uses.items() if use is Use.CERTAIN)
         if await _joined(call):
@@ -176,18 +188,6 @@ async def _wait_for_tasks(call: RunningCall, value: object, deadline_s: float) -
         if not possible or now_s() >= give_up_s:
             return
         await asyncio.wait(possible, timeout=give_up_s - now_s())
-
-
-def _close_arguments(cancelled: object) -> None:
-    """Closes the coroutines given to one that is cancelled before it starts, as in `wait_for(debit(branch), 5)`.
-
-    Otherwise they would be dropped, which looks like a missing `await`.
-    """
-    if type(cancelled) is CoroutineType and is_unstarted(cancelled):
-        for argument in gc.get_referents(cancelled):
-            if type(argument) is CoroutineType and is_unstarted(argument):
-                _close_arguments(argument)
-                argument.close()
 
 
 def _expected_use(task: asyncio.Task[Any], call: RunningCall, value: object) -> Use:
@@ -221,9 +221,10 @@ async def _joined(call: RunningCall) -> bool:
         return False
     tasks = set(call.tasks)
     try:
-        await asyncio.wait(tasks)
+        while working := [task for task in tasks if not task.done() and not is_free_worker(task, call)]:
+            await asyncio.wait(working, timeout=None if call.helpers.issuperset(working) else _WORKER_POLL_S)
     except asyncio.CancelledError:
-        names = sorted(getattr(task.get_coro(), "__qualname__", "?") for task in tasks if not task.done())
+        names = sorted(getattr(task.get_coro(), "__qualname__", "?") for task in working if not task.done())
         call.fail(
             "not_awaited",
             f"left a task that uses its branch and did not end in time ({', '.join(names)}): await the task, or give"
@@ -249,6 +250,7 @@ def _require_complete(call: RunningCall, value: object) -> None:
     """Raises `Refuse` if the function, which has returned `value`, left work undone."""
     if isinstance(value, GeneratorType | AsyncGeneratorType):
         call.fail("is_generator", "returned a generator, whose code does not run: use return instead of yield")
+    close_cancelled(call)
     for coroutine in call.elsewhere.copy().values():
         if inspect.getcoroutinestate(coroutine) != inspect.CORO_CLOSED:
             unfinished_elsewhere(call, coroutine)

@@ -5,15 +5,22 @@ The warning itself is not reliable enough: filters may hide it, and by default i
 """
 
 import asyncio
+import gc
+import threading
 import warnings
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
 from functools import cache, partial, wraps
 from types import CoroutineType
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
+
+from .patching import Method, wrap_method
 
 _T = TypeVar("_T")
+
+_collecting: Final[set[int]] = set()
+"""The thread in which the garbage collector is running, if any."""
 
 
 @cache
@@ -26,6 +33,31 @@ def on_dropped_coroutine(handle: Callable[[Coroutine[Any, Any, Any]], bool]) -> 
             warn(coroutine)
 
     vars(warnings)["_warn_unawaited_coroutine"] = notice
+    _watch_collector()
+
+
+@cache
+def _watch_collector() -> None:
+    def track(phase: str, _details: object) -> None:
+        if phase == "start":
+            _collecting.add(threading.get_ident())
+        else:
+            _collecting.discard(threading.get_ident())
+
+    gc.callbacks.append(track)
+
+
+def is_collected() -> bool:
+    """Whether the garbage collector is dropping the coroutine, which may then be old and belong to another request."""
+    return threading.get_ident() in _collecting
+
+
+def of_unknown_origin(coroutine: Coroutine[Any, Any, Any]) -> str:
+    """Describes a collected coroutine whose only link to the current branch is a connection that others have used."""
+    return (
+        f"a call of {getattr(coroutine, '__qualname__', coroutine)}() without await, which did not run. It may belong"
+        " to an earlier user of the same connection, so the transaction was not aborted: find the call and await it"
+    )
 
 
 @cache
@@ -36,27 +68,29 @@ def on_returned_coroutine(owner: ContextVar[_T], handle: Callable[[_T, Coroutine
 
     owner: its value at the time of `submit` is passed to `handle`. Jobs without an owner are ignored.
     """
-    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
     def ended(value: _T, job: Future[Any]) -> None:
         if not job.cancelled() and job.exception() is None and type(job.result()) is CoroutineType:
             handle(value, job.result())
 
-    @wraps(submit)
-    def watched(pool: ThreadPoolExecutor, job: Callable[..., Any], /, *arguments: Any, **options: Any) -> Future[Any]:
-        future = submit(pool, job, *arguments, **options)
-        if value := owner.get():
-            future.add_done_callback(partial(ended, value))
-        return future
+    def wrap(submit: Method) -> Method:
+        @wraps(submit)
+        def watched(pool: ThreadPoolExecutor, job: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+            future = submit(pool, job, *arguments, **options)
+            if value := owner.get():
+                future.add_done_callback(partial(ended, value))
+            return future
 
-    ThreadPoolExecutor.submit = watched  # type: ignore[assignment,method-assign]
+        return watched
+
+    wrap_method(ThreadPoolExecutor, "submit", wrap)
 
 
 def is_off_loop() -> bool:
     """Whether this thread has no running event loop, so that nothing in it can have awaited a coroutine.
 
-    A loop also drops the coroutines of correct programs, such as the argument of a `wait_for` whose task is cancelled
-    before it starts.
+    A loop also drops the coroutines of correct programs, such as the argument of a `wait_for` whose task was created
+    elsewhere and is cancelled before it starts.
     """
     try:
         asyncio.get_running_loop()

@@ -4,7 +4,9 @@ As in an operation, only a dropped coroutine that holds the connection counts, o
 Other coroutines are ignored.
 """
 
+import asyncio
 import gc
+import logging
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
 from inspect import getattr_static, getcoroutinelocals
@@ -12,9 +14,12 @@ from types import CodeType
 from typing import Any, Final
 from weakref import ref
 
-from .dropped import is_off_loop, on_dropped_coroutine, on_returned_coroutine
-from .references import holds, is_unstarted, leads_to
+from .dropped import is_collected, is_off_loop, of_unknown_origin, on_dropped_coroutine, on_returned_coroutine
+from .new_tasks import FollowedTasks, is_unstarted, on_new_task
+from .references import holds, holds_apart_from, leads_to
 from .variable_loads import loads_in
+
+_log = logging.getLogger(__name__)
 
 _watches: Final[ContextVar[tuple["StatementWatch", ...]]] = ContextVar("outlast_statement_watches", default=())
 
@@ -30,20 +35,29 @@ class StatementWatch:
     def __init__(self) -> None:
         self._connections: tuple[object, ...] = ()
         self._transaction: object = None
+        self._pooled: object = None
+        self._tasks = FollowedTasks()
         self._is_harmless: Callable[[str], bool] | None = None
         self._mistake: str | None = None
         self._results: list[Coroutine[Any, Any, Any]] = []
 
     def start(
-        self, transaction: object, *connections: object, is_harmless: Callable[[str], bool] | None = None
+        self,
+        transaction: object,
+        *connections: object,
+        pooled: object = None,
+        is_harmless: Callable[[str], bool] | None = None,
     ) -> None:
         """Starts to watch.
 
         transaction: leads to all connections, but a coroutine that holds it may only want its gid.
         connections: the objects through which the application can run a statement in the branch.
+        pooled: the one among them that other requests may have used before.
         is_harmless: takes the qualified name of a dropped coroutine, and says whether the branch does its work anyway.
         """
         self._transaction, self._connections, self._is_harmless = transaction, connections, is_harmless
+        self._pooled = pooled
+        on_new_task(_follow)
         on_dropped_coroutine(_notice)
         on_returned_coroutine(_watches, _record_result)
         # Branches are closed by another task, which cannot reset the variable. So stopped watches are removed here.
@@ -58,7 +72,9 @@ class StatementWatch:
     def stop(self) -> None:
         """Stops watching, and releases all references to the branch."""
         self._check_results()
-        self._transaction, self._connections, self._is_harmless = None, (), None
+        self._tasks.close_cancelled(lambda coroutine: holds(coroutine, self._connections))
+        self._transaction, self._connections, self._pooled, self._is_harmless = None, (), None, None
+        self._tasks.forget()
         _running.discard(ref(self))
 
     def notice(self, coroutine: Coroutine[Any, Any, Any]) -> bool:
@@ -69,11 +85,19 @@ class StatementWatch:
         name = getattr(coroutine, "__qualname__", repr(coroutine))
         if self._is_harmless is not None and self._is_harmless(name):
             return False
+        if is_collected() and not holds_apart_from(coroutine, self._connections, self._pooled):
+            _log.error("ALARM: an application-managed transaction may have made %s", of_unknown_origin(coroutine))
+            return False
         self.fail(f"{name}() was called without await, so it did not run")
         return True
 
+    def follow(self, task: asyncio.Task[Any]) -> None:
+        """Follows a task that the application has just created."""
+        if self.is_running:
+            self._tasks.follow(task, self.record_result)
+
     def record_result(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        """Remembers a coroutine that a thread has returned, and that the application may still await."""
+        """Remembers a coroutine that a thread or task has returned, and that the application may still await."""
         if holds(coroutine, self._connections):
             self._results.append(coroutine)
 
@@ -160,6 +184,11 @@ def _not_awaited(mistake: str) -> RuntimeError:
 def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
     watches = [each() for each in _running.copy()] if is_off_loop() else _watches.get()
     return any(watch is not None and watch.notice(coroutine) for watch in watches)
+
+
+def _follow(task: asyncio.Task[Any]) -> None:
+    for watch in _watches.get():
+        watch.follow(task)
 
 
 def _record_result(watches: tuple[StatementWatch, ...], coroutine: Coroutine[Any, Any, Any]) -> None:

@@ -11,7 +11,7 @@ from functools import lru_cache
 from types import CodeType, CoroutineType
 from typing import Any, Final
 
-from .references import holds, leads_to
+from .references import holds, is_task_of, leads_to
 from .running import RunningCall
 from .variable_loads import loads_in
 
@@ -47,6 +47,31 @@ def use_of_branch(task: asyncio.Task[Any], call: RunningCall) -> Use:
             use = max(use, max(uses, default=Use.POSSIBLE))
         coroutine = coroutine.cr_await
     return use
+
+
+def is_free_worker(task: asyncio.Task[Any], call: RunningCall) -> bool:
+    """Whether `task` serves other calls too, and has no work left for this one.
+
+    Such a task never ends, so the call must not wait for it. A function may start one the first time it needs it.
+    """
+    if task.done() or task is call.busy or task in call.helpers:
+        return False
+    return not is_task_of(call, task) or _waits_for_job(task)
+
+
+def _waits_for_job(task: asyncio.Task[Any]) -> bool:
+    """Whether `task` is waiting on an empty `asyncio.Queue`."""
+    coroutine: Any = task.get_coro()
+    while isinstance(coroutine, CoroutineType) and coroutine.cr_frame is not None:
+        if coroutine.cr_code is asyncio.Queue.get.__code__:
+            return bool(coroutine.cr_frame.f_locals["self"].empty())
+        # In Python 3.11, `wait_for` runs its argument in a separate task.
+        if coroutine.cr_code.co_name == "wait_for" and isinstance(
+            inner := coroutine.cr_frame.f_locals.get("fut"), asyncio.Task
+        ):
+            return _waits_for_job(inner)
+        coroutine = coroutine.cr_await
+    return False
 
 
 @lru_cache(maxsize=_CACHED_VARIABLES)

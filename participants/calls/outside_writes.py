@@ -15,12 +15,13 @@ import re
 import sys
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from functools import cache, wraps
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from .patching import Method, wrap_method
 from .running import OutsideWrites, RunningCall, current_call
 
 _NOT_CODE: Final = re.compile(
@@ -82,10 +83,11 @@ def _watched_call() -> RunningCall | None:
 @cache
 def _watch_threads() -> None:
     """Links threads and jobs of thread pools to their call, because neither gets a copy of the context."""
-    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
-    start = threading.Thread.start
-    interpreter_pool = getattr(concurrent.futures, "InterpreterPoolExecutor", ())  # since Python 3.14
+    wrap_method(threading.Thread, "start", _linking_threads)
+    wrap_method(ThreadPoolExecutor, "submit", _linking_jobs)
 
+
+def _linking_threads(start: Method) -> Method:
     def start_outside_call(thread: threading.Thread) -> None:
         """In free-threaded Python, a thread inherits the context. It may outlive the call and serve others."""
         current_call.set(None)
@@ -102,8 +104,14 @@ def _watch_threads() -> None:
         else:
             start(thread)
 
+    return start_linked
+
+
+def _linking_jobs(submit: Method) -> Method:
+    interpreter_pool = getattr(concurrent.futures, "InterpreterPoolExecutor", ())  # since Python 3.14
+
     @wraps(submit)
-    def linked(pool: ThreadPoolExecutor, job: Callable[..., Any], /, *arguments: Any, **options: Any) -> Future[Any]:
+    def linked(pool: ThreadPoolExecutor, job: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         call = _watched_call()
         if call is None or isinstance(pool, interpreter_pool):  # a closure cannot be sent to another interpreter
             return submit(pool, job, *arguments, **options)
@@ -121,8 +129,7 @@ def _watch_threads() -> None:
         finally:
             _submitting.reset(token)
 
-    threading.Thread.start = start_linked  # type: ignore[assignment,method-assign]
-    ThreadPoolExecutor.submit = linked  # type: ignore[assignment,method-assign]
+    return linked
 
 
 @cache

@@ -10,11 +10,12 @@ import gc
 import sys
 from collections.abc import Coroutine, Iterator, Sequence
 from contextvars import Context
-from inspect import CORO_CREATED, getcoroutinestate
+from functools import partial
 from types import CellType, FunctionType, ModuleType
 from typing import Any, Final
 
-from .dropped import is_off_loop, on_dropped_coroutine, on_returned_coroutine
+from .dropped import is_collected, is_off_loop, of_unknown_origin, on_dropped_coroutine, on_returned_coroutine
+from .new_tasks import on_new_task
 from .running import RunningCall, calls_by_branch, current_call
 
 _DEPTH: Final = 2
@@ -36,6 +37,25 @@ def watch_dropped_coroutines() -> None:
     on_returned_coroutine(current_call, _record_result)
 
 
+def watch_new_tasks() -> None:
+    """From now on, each call follows the tasks that its function creates."""
+    on_new_task(_follow)
+
+
+def _follow(task: asyncio.Task[Any]) -> None:
+    call = current_call.get()
+    if call is None or call.over:
+        return
+    if holds(task.get_coro(), (call.branch, *call.lent)):
+        call.helpers.add(task)
+    call.followed.follow(task, partial(_record_result, call))
+
+
+def close_cancelled(call: RunningCall) -> None:
+    """Closes the work that `call` has cancelled before it started, which would look like a missing `await`."""
+    call.followed.close_cancelled(lambda coroutine: coroutine in call.unstarted.values() or _concerns(call, coroutine))
+
+
 def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
     call = current_call.get()
     if call is not None and call.restarts:
@@ -48,6 +68,9 @@ def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
         call = next((each for each in calls_by_branch.copy().values() if _concerns(each, coroutine)), None)
         report = unfinished_elsewhere
     if call is None or _deferred(call, coroutine):
+        return False
+    if is_collected() and not holds_apart_from(coroutine, (call.branch, *call.lent), call.pooled):
+        call.alarm(f"may have made {of_unknown_origin(coroutine)}")
         return False
     report(call, coroutine)
     return True
@@ -95,17 +118,15 @@ def unfinished_elsewhere(call: RunningCall, coroutine: Coroutine[Any, Any, Any])
     )
 
 
-def is_unstarted(coroutine: Coroutine[Any, Any, Any]) -> bool:
-    """Whether `coroutine` has neither begun nor been closed."""
-    return getcoroutinestate(coroutine) == CORO_CREATED
-
-
 def tasks_of(call: RunningCall) -> Iterator[asyncio.Task[Any]]:
     """The unfinished tasks that the function of `call` has created, directly or through other tasks."""
     own = asyncio.current_task()
-    for task in asyncio.all_tasks():
-        if task is not own and any(context.get(current_call) is call for context in _contexts(task)):
-            yield task
+    return (task for task in asyncio.all_tasks() if task is not own and is_task_of(call, task))
+
+
+def is_task_of(call: RunningCall, task: asyncio.Task[Any]) -> bool:
+    """Whether the function of `call` has created `task`, directly or through other tasks."""
+    return any(context.get(current_call) is call for context in _contexts(task))
 
 
 def _contexts(task: asyncio.Task[Any]) -> list[Context]:
@@ -120,13 +141,21 @@ def holds(coroutine: object, wanted: Sequence[object]) -> bool:
     return leads_to(gc.get_referents(coroutine), wanted)
 
 
-def leads_to(level: Sequence[object], wanted: Sequence[object]) -> bool:
-    """Whether one of `wanted` is among these objects, or at most `_DEPTH` references away from them."""
+def holds_apart_from(coroutine: object, wanted: Sequence[object], pooled: object) -> bool:
+    """Like `holds`, but ignores the connection `pooled`, and everything that it refers to."""
+    return leads_to(gc.get_referents(coroutine), [each for each in wanted if each is not pooled], barrier=pooled)
+
+
+def leads_to(level: Sequence[object], wanted: Sequence[object], barrier: object = None) -> bool:
+    """Whether one of `wanted` is among these objects, or at most `_DEPTH` references away from them.
+
+    barrier: an object whose references are not followed.
+    """
     identities = {id(each) for each in wanted}
     for _ in range(_DEPTH):
         if not identities.isdisjoint(map(id, level)):
             return True
-        level = [inner for each in level for inner in _inside(each)]
+        level = [inner for each in level if each is not barrier for inner in _inside(each)]
     return not identities.isdisjoint(map(id, level))
 
 

@@ -13,7 +13,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum, auto
 from typing import Any, Final
+from weakref import WeakSet
 
+from .new_tasks import FollowedTasks
 from .outcomes import Refuse
 
 _log = logging.getLogger(__name__)
@@ -47,12 +49,15 @@ class RunningCall:
         "busy",
         "elsewhere",
         "failed",
+        "followed",
+        "helpers",
         "in_batch",
         "in_thread",
         "lent",
         "mistake",
         "name",
         "over",
+        "pooled",
         "restarts",
         "tasks",
         "unstarted",
@@ -78,6 +83,11 @@ class RunningCall:
         """Blocks that were created and have not been left, each with the name of the method that made it."""
         self.lent: list[Any] = []
         """What the branch has handed to the function: sessions, and the driver's connection."""
+        self.pooled: object = None
+        """The driver's connection, if it is in `lent`. Unlike the rest of `lent`, earlier calls have used it too."""
+        self.followed = FollowedTasks()
+        self.helpers: WeakSet[asyncio.Task[Any]] = WeakSet()
+        """The tasks that were given the branch when they were created."""
         self.busy: asyncio.Task[Any] | None = None
         """The task whose statement is running."""
         self.tasks: set[asyncio.Task[Any]] = set()

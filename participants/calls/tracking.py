@@ -91,11 +91,13 @@ def block(method: _Block) -> _Block:
     return cast("_Block", create)
 
 
-def lend(branch: object, connection: object) -> None:
-    """Tells the call of `branch` that its function has direct access to the driver's connection."""
+def lend(branch: object, connection: object, *, is_pooled: bool = False) -> None:
+    """Tells the call of `branch` that its function has direct access to the driver's connection, or to a proxy."""
     call = call_of(branch)
     if call is not None and not any(each is connection for each in call.lent):
         call.lent.append(connection)
+        if is_pooled:
+            call.pooled = connection
 
 
 def not_entered(call: RunningCall, name: str) -> Refuse:

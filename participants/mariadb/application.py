@@ -77,7 +77,7 @@ class MariaDbWork(Enlisted):
     def watch_statements(self, transaction: object) -> None:
         """Watches the connection and the cursors that it creates."""
         use_visible_cursors(self.connection)
-        self._watch.start(transaction, self.connection)
+        self._watch.start(transaction, self.connection, pooled=self.connection)
 
     async def prepare(self) -> None:
         """Inserts the marker and prepares the branch. On MariaDB it then disconnects. Raises asyncmy's errors."""

@@ -181,7 +181,8 @@ class PostgresWork(Enlisted):
 
     def watch_statements(self, transaction: object) -> None:
         """Also watches the connection behind a pool's proxy, because the proxy's coroutines hold only that one."""
-        self._watch.start(transaction, self.connection, _unwrapped(self.connection))
+        pooled = _unwrapped(self.connection)
+        self._watch.start(transaction, self.connection, pooled, pooled=pooled)
 
     def defer(self, statement: str) -> None:
         """Runs `statement` after the application's work, in the round trip that prepares the branch."""

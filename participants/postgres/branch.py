@@ -82,7 +82,7 @@ class PostgresBranch(Publishes):
         An operation must not begin, end or prepare a transaction on it, nor close it.
         """
         self._unused = False
-        lend(self, self._connection)
+        lend(self, self._connection, is_pooled=True)
         if self._proxy is None:
             from .proxies import ConnectionProxy  # this module can be imported without the driver
 
@@ -135,7 +135,7 @@ class PostgresBranch(Publishes):
         """Returns a prepared statement, which the connection caches for later branches."""
         from .proxies import watched
 
-        lend(self, self._connection)
+        lend(self, self._connection, is_pooled=True)
         prepared = await self._usable(query)._prepare(query, name=name, use_cache=True)  # noqa: SLF001
         return watched(prepared, self._savepoints)
 

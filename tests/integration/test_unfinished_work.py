@@ -1,6 +1,7 @@
 """Whatever a function starts on its branch completes there, or the function fails with a reason that says why."""
 
 import asyncio
+import gc
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -257,6 +258,81 @@ async def test_the_last_statement_may_cancel_a_task_that_has_not_started(bench, 
     assert await bench.balance("ann") == 99
 
 
+@pytest.mark.parametrize("payment", [pay_later, returns_an_awaitable])
+@pytest.mark.parametrize("then", ["keep", "await", "collect"])
+async def test_a_cancelled_task_may_be_kept_awaited_or_collected(bench, payment, then):
+    async def work(branch):
+        task = asyncio.create_task(asyncio.wait_for(payment(branch), 60))
+        task.cancel()
+        if then == "await":
+            with suppress(asyncio.CancelledError):
+                await task
+        await branch.execute(PAY)
+        if then == "collect":
+            cycle = [task]
+            cycle.append(cycle)
+            del task, cycle
+            await asyncio.to_thread(gc.collect)
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == 99
+
+
+async def test_the_argument_of_a_cancelled_task_may_still_be_awaited(bench):
+    async def delayed(payment):
+        await asyncio.Event().wait()
+        await payment
+
+    async def work(branch):
+        payment = pay_later(branch)
+        task = asyncio.create_task(delayed(payment))
+        await branch.execute(PAY)
+        task.cancel()
+        await asyncio.wait([task])
+        await payment
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == 98
+
+
+@pytest.mark.parametrize("mistake", ["returns", "ignores"])
+async def test_a_missing_await_in_a_task_is_refused(bench, mistake):
+    async def returns(branch):
+        return pay_later(branch)
+
+    async def ignores(_payment): ...
+
+    async def work(branch):
+        await asyncio.create_task(returns(branch) if mistake == "returns" else ignores(pay_later(branch)))
+
+    assert str(await run_as(bench, "operation", work)).startswith("not_awaited: ")
+
+
+@pytest.mark.filterwarnings("ignore:coroutine 'Connection.execute' was never awaited")
+async def test_a_missing_await_of_an_earlier_operation_only_raises_an_alarm(postgres_bench, caplog, monkeypatch):
+    monkeypatch.setattr(running, "_alarmed_s", {})
+
+    async def work(branch):
+        await branch.connection.execute(PAY)
+        cycle = [branch._connection.execute(PAY)]  # as an earlier user of the pooled connection would leave it
+        cycle.append(cycle)
+        del cycle
+        gc.collect()
+
+    assert await run_as(postgres_bench, "operation", work) is None
+    assert "may have made a call of Connection.execute() without await" in caplog.text
+
+
+async def test_a_collected_helper_that_holds_the_branch_is_refused(bench):
+    async def work(branch):
+        cycle = [pay_later(branch)]
+        cycle.append(cycle)
+        del cycle
+        gc.collect()
+
+    assert str(await run_as(bench, "operation", work)).startswith("not_awaited: ")
+
+
 async def test_a_coroutine_that_a_thread_returns_may_become_a_background_task(bench):
     committed, tasks = asyncio.Event(), []
 
@@ -290,6 +366,65 @@ async def test_a_shared_worker_may_run_a_statement_and_outlive_the_operation(ben
     assert await run_as(bench, "operation", work) is None
     assert worker.cancel()
     assert await bench.balance("ann") == 99
+
+
+@pytest.mark.parametrize("job", ["branch", "statement"])
+@pytest.mark.parametrize("idle_timeout_s", [None, 60])
+async def test_an_operation_may_start_a_shared_worker(bench, job, idle_timeout_s):
+    jobs, workers = asyncio.Queue(), []
+
+    async def serve():
+        while True:
+            taken = await asyncio.wait_for(jobs.get(), idle_timeout_s)
+            await (taken.execute(PAY) if job == "branch" else taken)
+            jobs.task_done()
+
+    async def work(branch):
+        jobs.put_nowait(branch if job == "branch" else branch.execute(PAY))
+        if not workers:
+            workers.append(asyncio.create_task(serve()))
+        await jobs.join()
+
+    assert [await run_as(bench, "operation", work) for _ in range(2)] == [None, None]
+    assert workers[0].cancel()
+    assert await bench.balance("ann") == 98
+
+
+async def test_an_operation_waits_until_its_worker_has_finished_the_job(bench):
+    branches, began, workers = asyncio.Queue(), asyncio.Event(), []
+
+    async def serve():
+        while True:
+            branch = await branches.get()
+            await branch.execute(PAY)
+            began.set()
+            await pay_later(branch)
+
+    async def work(branch):
+        workers.append(asyncio.create_task(serve()))
+        branches.put_nowait(branch)
+        await began.wait()
+
+    assert await run_as(bench, "operation", work) is None
+    assert workers[0].cancel()
+    assert await bench.balance("ann") == 98
+
+
+async def test_a_task_that_was_given_the_branch_is_awaited_even_while_it_waits_on_a_queue(bench):
+    async def pay_twice(branch, signals, began):
+        await branch.execute(PAY)
+        began.set()
+        await signals.get()
+        await branch.execute(PAY)
+
+    async def work(branch):
+        signals, began = asyncio.Queue(), asyncio.Event()
+        asyncio.create_task(pay_twice(branch, signals, began))  # noqa: RUF006
+        await began.wait()
+        asyncio.get_running_loop().call_later(0.05, signals.put_nowait, None)
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == 98
 
 
 async def test_a_thread_that_creates_a_statement_too_late_raises_an_alarm(bench, caplog):

@@ -5,11 +5,12 @@ participant's server run in this process, unless a test says otherwise.
 """
 
 import asyncio
+import gc
 import signal
 import sys
 import threading
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
 import pytest
@@ -199,6 +200,45 @@ class ApplicationContract:
             assert (await client.get(tx.gid, wait="ended")).aborted
         assert await bank.balance("ann") == 100
         await bank.over()
+
+    async def test_a_task_that_returns_an_unawaited_helper_aborts(self, bank: Bank, client: Client) -> None:
+        async def take(connection: Any) -> object:
+            return bank.take(connection, "ann", 10)
+
+        async with bank.pool() as pool:
+            with pytest.raises(RuntimeError, match=r"take\(\) was called without await"):
+                async with client.transaction() as tx, tx.enlist("bank", pool) as connection:
+                    await asyncio.create_task(take(connection))
+        await bank.over()
+
+    async def test_a_helper_may_be_cancelled_before_it_starts(self, bank: Bank, client: Client) -> None:
+        async with bank.pool() as pool:
+            async with client.transaction(wait="ended") as tx, tx.enlist("bank", pool) as connection:
+                task = asyncio.create_task(asyncio.wait_for(bank.take(connection, "bob", 10), 60))
+                task.cancel()
+                with suppress(asyncio.CancelledError):
+                    await task
+                del task
+                await bank.take(connection, "ann", 10)
+            assert tx.result.committed
+        assert (await bank.balance("ann"), await bank.balance("bob")) == (90, 100)
+
+    @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+    async def test_a_missing_await_before_the_transaction_only_raises_an_alarm(
+        self, bank: Bank, client: Client, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        async with bank.pool() as pool, pool.acquire() as connection:
+            target = connection if hasattr(connection, "execute") else connection.cursor()
+            cycle = [target.execute("UPDATE account SET balance = 0")]
+            cycle.append(cycle)
+            async with client.transaction(wait="ended") as tx, tx.enlist("bank", connection):
+                await bank.take(connection, "ann", 10)
+                del cycle
+                gc.collect()
+            assert tx.result.committed
+        assert await bank.balance("ann") == 90
+        if hasattr(connection, "execute"):  # the coroutines of a plain asyncmy cursor are compiled, and never seen
+            assert "may have made a call of Connection.execute() without await" in caplog.text
 
     async def test_a_missing_await_after_the_enlist_block_aborts(self, bank: Bank, client: Client) -> None:
         async with bank.pool() as pool:
