@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from .references import holds, is_task_of, leads_to
 from .running import RunningCall
-from .variable_loads import loads_in
+from .variable_loads import is_assigned_next, loads_in
 
 _IDENTIFIERS: Final = frozenset({"gid", "branch", "idempotency_key"})
 """The attributes of a branch that stay valid after its operation has ended."""
@@ -56,7 +56,21 @@ def is_free_worker(task: asyncio.Task[Any], call: RunningCall) -> bool:
     """
     if task.done() or task is call.busy or task in call.helpers:
         return False
-    return not is_task_of(call, task) or _waits_for_job(task)
+    return not is_task_of(call, task) or (_waits_for_job(task) and not _keeps_branch(task, call))
+
+
+def _keeps_branch(task: asyncio.Task[Any], call: RunningCall) -> bool:
+    """Whether `task` can still reach the branch, as a worker does while it collects a batch.
+
+    The variables of a finished job do not count, because the next job overwrites them.
+    """
+    coroutine: Any = task.get_coro()
+    while isinstance(coroutine, CoroutineType) and (frame := coroutine.cr_frame) is not None:
+        for name, value in frame.f_locals.items():
+            if leads_to([value], (call.branch, *call.lent)) and not is_assigned_next(frame.f_code, frame.f_lasti, name):
+                return True
+        coroutine = coroutine.cr_await
+    return False
 
 
 def _waits_for_job(task: asyncio.Task[Any]) -> bool:

@@ -29,3 +29,15 @@ def loads_in(code: CodeType) -> Iterator[Load]:
         for name in first:
             yield Load(name, (), name in cells)
         yield Load(last, tuple(each.argval for each in reads), last in cells and instruction.opname != "LOAD_DEREF")
+
+
+def is_assigned_next(code: CodeType, offset: int, variable: str) -> bool:
+    """Whether the first instruction after `offset` that names `variable` assigns it. Jumps are not followed."""
+    for instruction in dis.get_instructions(code):
+        if instruction.offset <= offset or not any(kind in instruction.opname for kind in ("FAST", "DEREF", "CLOSURE")):
+            continue
+        names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+        if variable in names:
+            loads_it = "LOAD" in instruction.opname and variable != names[0]  # as in STORE_FAST_LOAD_FAST
+            return instruction.opname.startswith("STORE") and not loads_it
+    return False

@@ -410,6 +410,28 @@ async def test_an_operation_waits_until_its_worker_has_finished_the_job(bench):
     assert await bench.balance("ann") == 98
 
 
+async def test_an_operation_waits_for_a_worker_that_is_collecting_a_batch(bench):
+    branches, workers = asyncio.Queue(), []
+
+    async def serve():
+        while True:
+            batch = [await branches.get()]
+            branches.task_done()
+            with suppress(TimeoutError):
+                batch.append(await asyncio.wait_for(branches.get(), 0.05))
+            for branch in batch:
+                await branch.execute(PAY)
+
+    async def work(branch):
+        workers.append(asyncio.create_task(serve()))
+        branches.put_nowait(branch)
+        await branches.join()
+
+    assert await run_as(bench, "operation", work) is None
+    assert workers[0].cancel()
+    assert await bench.balance("ann") == 99
+
+
 async def test_a_task_that_was_given_the_branch_is_awaited_even_while_it_waits_on_a_queue(bench):
     async def pay_twice(branch, signals, began):
         await branch.execute(PAY)
