@@ -24,7 +24,7 @@ from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
-from .left_tasks import Use, is_free_worker, use_of_branch
+from .joining import wait_for_tasks
 from .new_tasks import is_unstarted
 from .outcomes import Refuse, Started
 from .outside_writes import watch_libraries
@@ -43,12 +43,6 @@ from .tracking import not_entered, with_of
 
 _CANCEL_WITHIN_S: Final = 1.0
 """How long a failed call waits for the statement that it cancels in another task."""
-
-_POSSIBLE_USE_WITHIN_S: Final = 1.0
-"""How long a call waits for tasks that may never use its branch, but at most half of the time that it has left."""
-
-_WORKER_POLL_S: Final = 0.005
-"""How often a call checks whether a task that it is waiting for has turned out to be a shared worker."""
 
 _CLOCK_RESOLUTION_S: Final = 0.002
 """By how much a timer of the event loop may be early."""
@@ -133,7 +127,7 @@ class Call(NamedTuple):
             call.tasks.discard(asyncio.current_task())
             # Searching all tasks is slow, and needless unless something new refers to the branch.
             if call.tasks or call.unstarted or call.lent or sys.getrefcount(call.branch) != references:
-                await _wait_for_tasks(call, value, deadline_s)
+                await wait_for_tasks(call, value, deadline_s)
             _require_complete(call, value)
         except BaseException as error:
             call.failed = True
@@ -142,6 +136,7 @@ class Call(NamedTuple):
         finally:
             call.over = True
             call.followed.forget()
+            call.creators.clear()
             calls_by_branch.pop(id(call.branch), None)
             current_call.reset(token)
         return value
@@ -171,31 +166,6 @@ def _driver_error(error: BaseException) -> BaseException:
     return error
 
 
-async def _wait_for_tasks(call: RunningCall, value: object, deadline_s: float) -> None:
-    """Waits for the tasks that the function, which has returned `value`, has left working on its branch."""
-    now_s = asyncio.get_running_loop().time
-    give_up_s = now_s() + min(_POSSIBLE_USE_WITHIN_S, (deadline_s - now_s()) / 2)
-    while call.mistake is None:
-        close_cancelled(call)
-        tasks = [task for task in tasks_of(call) if not is_free_worker(task, call)]
-        for task in tasks:
-            call.elsewhere.pop(task.get_coro(), None)  # a thread has returned the coroutine, and now a task runs it
-        uses = {task: _expected_use(task, call, value) for task in tasks}
-        call.tasks.update(task for task, use in uses.items() if use is Use.CERTAIN)
-        if await _joined(call):
-            continue
-        possible = [task for task, use in uses.items() if use is Use.POSSIBLE]
-        if not possible or now_s() >= give_up_s:
-            return
-        await asyncio.wait(possible, timeout=give_up_s - now_s())
-
-
-def _expected_use(task: asyncio.Task[Any], call: RunningCall, value: object) -> Use:
-    if task.get_coro() in call.unstarted.values():
-        return Use.CERTAIN
-    return Use.NONE if isinstance(value, Started) else use_of_branch(task, call)
-
-
 def _discard_unstarted(call: RunningCall, error: BaseException) -> None:
     """Disposes of the statements that a failed call has not run."""
     for coroutine in filter(is_unstarted, call.elsewhere.copy().values()):
@@ -212,31 +182,6 @@ def _discard_unstarted(call: RunningCall, error: BaseException) -> None:
         if isinstance(error, TypeError | AttributeError):  # the function took the coroutine for its result
             never_awaited(call, coroutine)
         coroutine.close()
-
-
-async def _joined(call: RunningCall) -> bool:
-    """Waits for the other tasks of `call`, and raises an exception that nobody has seen. False: there were none."""
-    call.tasks.discard(asyncio.current_task())
-    if not call.tasks:
-        return False
-    tasks = set(call.tasks)
-    try:
-        while working := [task for task in tasks if not task.done() and not is_free_worker(task, call)]:
-            await asyncio.wait(working, timeout=None if call.helpers.issuperset(working) else _WORKER_POLL_S)
-    except asyncio.CancelledError:
-        names = sorted(getattr(task.get_coro(), "__qualname__", "?") for task in working if not task.done())
-        call.fail(
-            "not_awaited",
-            f"left a task that uses its branch and did not end in time ({', '.join(names)}): await the task, or give"
-            " it branch.gid and branch.branch instead of the branch",
-        )
-        raise
-    call.tasks -= tasks
-    for task in tasks:
-        # asyncio has no public way to ask whether the function has retrieved, and so handled, the exception.
-        if getattr(task, "_log_traceback", False):
-            task.result()
-    return True
 
 
 async def _cancel_statement(call: RunningCall) -> None:

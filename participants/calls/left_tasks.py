@@ -6,14 +6,20 @@ counts as `POSSIBLE`.
 """
 
 import asyncio
+import gc
+from collections.abc import Iterator
 from enum import IntEnum
 from functools import lru_cache
-from types import CodeType, CoroutineType
-from typing import Any, Final
+from inspect import getcoroutinelocals
+from types import CodeType, CoroutineType, MethodType
+from typing import Any, Final, TypeAlias
 
+from .new_tasks import coroutines_given_to
 from .references import holds, is_task_of, leads_to
 from .running import RunningCall
 from .variable_loads import is_assigned_next, loads_in
+
+_Coroutine: TypeAlias = "CoroutineType[Any, Any, Any]"
 
 _IDENTIFIERS: Final = frozenset({"gid", "branch", "idempotency_key"})
 """The attributes of a branch that stay valid after its operation has ended."""
@@ -33,19 +39,18 @@ class Use(IntEnum):
 
 
 def use_of_branch(task: asyncio.Task[Any], call: RunningCall) -> Use:
-    """Examines the coroutine of `task` and those that it is awaiting."""
+    """Examines the coroutine of `task`, those that it is awaiting, and those that it was given as arguments."""
     wanted = (call.branch, *call.lent)
     use = Use.NONE
-    coroutine: Any = task.get_coro()
-    while isinstance(coroutine, CoroutineType):
-        if coroutine.cr_frame is not None and holds(coroutine, wanted):
-            uses = [
-                _use_of_variable(coroutine.cr_code, name) if any(value is each for each in wanted) else Use.POSSIBLE
-                for name, value in coroutine.cr_frame.f_locals.items()
-                if leads_to([value], wanted)
-            ]
-            use = max(use, max(uses, default=Use.POSSIBLE))
-        coroutine = coroutine.cr_await
+    for awaited in _await_chain(task):
+        for coroutine in (awaited, *coroutines_given_to(awaited)):
+            if holds(coroutine, wanted):
+                uses = [
+                    _use_of_variable(coroutine.cr_code, name) if any(value is each for each in wanted) else Use.POSSIBLE
+                    for name, value in getcoroutinelocals(coroutine).items()
+                    if leads_to([value], wanted)
+                ]
+                use = max(use, max(uses, default=Use.POSSIBLE))
     return use
 
 
@@ -54,38 +59,59 @@ def is_free_worker(task: asyncio.Task[Any], call: RunningCall) -> bool:
 
     Such a task never ends, so the call must not wait for it. A function may start one the first time it needs it.
     """
-    if task.done() or task is call.busy or task in call.helpers:
+    if task.done() or task is call.busy:
         return False
-    return not is_task_of(call, task) or (_waits_for_job(task) and not _keeps_branch(task, call))
+    if not is_task_of(call, task):
+        return True
+    chain = list(_await_chain(task))
+    if not chain or not _waits_for_job(chain[-1]):
+        return False
+    may_time_out = any(map(_has_timeout, chain))
+    return not any(_keeps_branch(coroutine, call, may_raise=may_time_out) for coroutine in chain)
 
 
-def _keeps_branch(task: asyncio.Task[Any], call: RunningCall) -> bool:
-    """Whether `task` can still reach the branch, as a worker does while it collects a batch.
-
-    The variables of a finished job do not count, because the next job overwrites them.
-    """
-    coroutine: Any = task.get_coro()
-    while isinstance(coroutine, CoroutineType) and (frame := coroutine.cr_frame) is not None:
-        for name, value in frame.f_locals.items():
-            if leads_to([value], (call.branch, *call.lent)) and not is_assigned_next(frame.f_code, frame.f_lasti, name):
-                return True
-        coroutine = coroutine.cr_await
-    return False
-
-
-def _waits_for_job(task: asyncio.Task[Any]) -> bool:
-    """Whether `task` is waiting on an empty `asyncio.Queue`."""
+def _await_chain(task: asyncio.Task[Any]) -> Iterator[_Coroutine]:
+    """The coroutine of `task`, the coroutine that this one is awaiting, and so on."""
     coroutine: Any = task.get_coro()
     while isinstance(coroutine, CoroutineType) and coroutine.cr_frame is not None:
-        if coroutine.cr_code is asyncio.Queue.get.__code__:
-            return bool(coroutine.cr_frame.f_locals["self"].empty())
+        yield coroutine
         # In Python 3.11, `wait_for` runs its argument in a separate task.
-        if coroutine.cr_code.co_name == "wait_for" and isinstance(
-            inner := coroutine.cr_frame.f_locals.get("fut"), asyncio.Task
-        ):
-            return _waits_for_job(inner)
-        coroutine = coroutine.cr_await
-    return False
+        if _is_wait_for(coroutine) and isinstance(inner := getcoroutinelocals(coroutine).get("fut"), asyncio.Task):
+            coroutine = inner.get_coro()
+        else:
+            coroutine = coroutine.cr_await
+
+
+def _is_wait_for(coroutine: _Coroutine) -> bool:
+    return coroutine.cr_code.co_name == "wait_for"
+
+
+def _waits_for_job(coroutine: _Coroutine) -> bool:
+    """Whether `coroutine` is waiting on an empty `asyncio.Queue`."""
+    return coroutine.cr_code is asyncio.Queue.get.__code__ and bool(getcoroutinelocals(coroutine)["self"].empty())
+
+
+def _has_timeout(coroutine: _Coroutine) -> bool:
+    """Whether `coroutine` is `wait_for`, or is inside an `asyncio.timeout` block."""
+    # An open block has left its `__aexit__` method on the coroutine's stack, or since Python 3.14 its `self`.
+    stack = (each.__self__ if type(each) is MethodType else each for each in gc.get_referents(coroutine))
+    return _is_wait_for(coroutine) or any(type(each) is asyncio.Timeout for each in stack)
+
+
+def _keeps_branch(coroutine: _Coroutine, call: RunningCall, *, may_raise: bool) -> bool:
+    """Whether `coroutine` can still reach the branch, as a worker does while it collects a batch.
+
+    The variables of a finished job do not count, because the next job overwrites them.
+
+    may_raise: the coroutine may resume with an exception instead of a job.
+    """
+    frame = coroutine.cr_frame
+    return frame is not None and any(
+        value is not coroutine.cr_await
+        and leads_to([value], (call.branch, *call.lent))
+        and not is_assigned_next(frame.f_code, frame.f_lasti, name, may_raise=may_raise)
+        for name, value in frame.f_locals.items()
+    )
 
 
 @lru_cache(maxsize=_CACHED_VARIABLES)

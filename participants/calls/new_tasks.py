@@ -17,6 +17,7 @@ from typing import Any
 from .patching import Method, wrap_method
 
 AnyCoroutine = Coroutine[Any, Any, Any]
+TaskHandler = Callable[[asyncio.Task[Any], object], None]
 
 
 def is_unstarted(coroutine: AnyCoroutine) -> bool:
@@ -24,8 +25,10 @@ def is_unstarted(coroutine: AnyCoroutine) -> bool:
     return getcoroutinestate(coroutine) == CORO_CREATED
 
 
-def on_new_task(handle: Callable[[asyncio.Task[Any]], None]) -> None:
+def on_new_task(handle: TaskHandler) -> None:
     """From now on, calls `handle` with each task that the running loop, or another of its class, creates.
+
+    `handle` also gets the coroutine that the application passed. The task may run a wrapper that a factory has added.
 
     A task factory could do the same, but a loop has only one, and libraries such as anyio depend on which it is.
     """
@@ -34,12 +37,12 @@ def on_new_task(handle: Callable[[asyncio.Task[Any]], None]) -> None:
 
 
 @cache
-def _watch_loops(kind: type, handle: Callable[[asyncio.Task[Any]], None]) -> None:
+def _watch_loops(kind: type, handle: TaskHandler) -> None:
     def wrap(create_task: Method) -> Method:
         @wraps(create_task)
-        def watched(loop: asyncio.AbstractEventLoop, /, *arguments: Any, **options: Any) -> Any:
-            task = create_task(loop, *arguments, **options)
-            handle(task)
+        def watched(loop: asyncio.AbstractEventLoop, /, coro: object, *arguments: Any, **options: Any) -> Any:
+            task = create_task(loop, coro, *arguments, **options)
+            handle(task, coro)
             return task
 
         return watched
@@ -61,12 +64,18 @@ class FollowedTasks:
         self._arguments: dict[asyncio.Task[Any], list[AnyCoroutine]] = {}
         """The coroutines given to each running or cancelled task. They are kept so that they are not dropped."""
 
-    def follow(self, task: asyncio.Task[Any], record_result: Callable[[AnyCoroutine], None]) -> None:
-        """Follows a new task. If it returns a coroutine, calls `record_result` before those who await it resume."""
+    def follow(self, task: asyncio.Task[Any], coroutine: object, record_result: Callable[[AnyCoroutine], None]) -> None:
+        """Follows a task that has just been created for `coroutine`.
+
+        If the task returns a coroutine, calls `record_result` with it before the code that awaits the task resumes.
+        """
         if task.done():  # an eager task
             self._ended(record_result, task)
             return
-        if arguments := list(_coroutines_given_to(task.get_coro())):
+        arguments: list[AnyCoroutine] = list(coroutines_given_to(coroutine))
+        if type(coroutine) is CoroutineType and coroutine is not task.get_coro():
+            arguments.append(coroutine)
+        if arguments:
             self._arguments[task] = arguments
         task.add_done_callback(partial(self._ended, record_result))
 
@@ -94,7 +103,7 @@ class FollowedTasks:
         self._arguments.clear()
 
 
-def _coroutines_given_to(coroutine: object) -> Iterator[AnyCoroutine]:
+def coroutines_given_to(coroutine: object) -> Iterator["CoroutineType[Any, Any, Any]"]:
     """The unstarted coroutines among the arguments of `coroutine`, and among their arguments in turn."""
     if type(coroutine) is not CoroutineType:
         return
@@ -102,7 +111,7 @@ def _coroutines_given_to(coroutine: object) -> Iterator[AnyCoroutine]:
         for each in _items(argument):
             if type(each) is CoroutineType and is_unstarted(each):
                 yield each
-                yield from _coroutines_given_to(each)
+                yield from coroutines_given_to(each)
 
 
 def _items(argument: Any) -> Sequence[object]:

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum, auto
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import ref
 
 from .new_tasks import FollowedTasks
 from .outcomes import Refuse
@@ -47,10 +47,10 @@ class RunningCall:
         "blocks",
         "branch",
         "busy",
+        "creators",
         "elsewhere",
         "failed",
         "followed",
-        "helpers",
         "in_batch",
         "in_thread",
         "lent",
@@ -86,8 +86,8 @@ class RunningCall:
         self.pooled: object = None
         """The driver's connection, if it is in `lent`. Unlike the rest of `lent`, earlier calls have used it too."""
         self.followed = FollowedTasks()
-        self.helpers: WeakSet[asyncio.Task[Any]] = WeakSet()
-        """The tasks that were given the branch when they were created."""
+        self.creators: dict[ref[asyncio.Task[Any]], asyncio.Task[Any]] = {}
+        """For each task of the call, the task that created it. A strong key would keep the task's result alive."""
         self.busy: asyncio.Task[Any] | None = None
         """The task whose statement is running."""
         self.tasks: set[asyncio.Task[Any]] = set()

@@ -2,9 +2,27 @@
 
 import dis
 from collections.abc import Iterator
-from itertools import takewhile
+from enum import Enum, auto
+from functools import lru_cache
+from itertools import pairwise, takewhile
 from types import CodeType
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+_NEVER_FALL_THROUGH: Final = (
+    "JUMP_FORWARD",
+    "JUMP_BACKWARD",
+    "RETURN_VALUE",
+    "RETURN_CONST",
+    "RAISE_VARARGS",
+    "RERAISE",
+)
+
+_CACHED_ANSWERS: Final = 1024
+
+
+class _Access(Enum):
+    READ = auto()
+    ASSIGN = auto()
 
 
 class Load(NamedTuple):
@@ -31,13 +49,41 @@ def loads_in(code: CodeType) -> Iterator[Load]:
         yield Load(last, tuple(each.argval for each in reads), last in cells and instruction.opname != "LOAD_DEREF")
 
 
-def is_assigned_next(code: CodeType, offset: int, variable: str) -> bool:
-    """Whether the first instruction after `offset` that names `variable` assigns it. Jumps are not followed."""
-    for instruction in dis.get_instructions(code):
-        if instruction.offset <= offset or not any(kind in instruction.opname for kind in ("FAST", "DEREF", "CLOSURE")):
+@lru_cache(maxsize=_CACHED_ANSWERS)
+def is_assigned_next(code: CodeType, offset: int, variable: str, *, may_raise: bool) -> bool:
+    """Whether `code`, which is suspended at `offset`, goes on to assign `variable`, and on no path reads it first.
+
+    may_raise: also follow the paths into exception handlers.
+    """
+    bytecode = dis.Bytecode(code)
+    instructions = {each.offset: each for each in bytecode}
+    following = dict(pairwise(instructions))
+    handlers = bytecode.exception_entries if may_raise else []  # type: ignore[attr-defined]
+    start = max(each for each in instructions if each <= offset)
+    pending, seen, is_assigned = [start], {start}, False
+    while pending:
+        instruction = instructions[pending.pop()]
+        access = _access(instruction, variable)
+        if access is _Access.READ:
+            return False
+        if access is _Access.ASSIGN:
+            is_assigned = True
             continue
-        names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
-        if variable in names:
-            loads_it = "LOAD" in instruction.opname and variable != names[0]  # as in STORE_FAST_LOAD_FAST
-            return instruction.opname.startswith("STORE") and not loads_it
-    return False
+        successors = {each.target for each in handlers if each.start <= instruction.offset < each.end}
+        if instruction.opcode in dis.hasjrel:
+            successors.add(instruction.argval)
+        if not instruction.opname.startswith(_NEVER_FALL_THROUGH) and instruction.offset in following:
+            successors.add(following[instruction.offset])
+        pending += successors - seen
+        seen |= successors
+    return is_assigned
+
+
+def _access(instruction: dis.Instruction, variable: str) -> _Access | None:
+    if not any(kind in instruction.opname for kind in ("FAST", "DEREF", "CLOSURE")):
+        return None
+    names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+    if variable not in names:
+        return None
+    loads_it = "LOAD" in instruction.opname and variable != names[0]  # as in STORE_FAST_LOAD_FAST
+    return _Access.ASSIGN if instruction.opname.startswith("STORE") and not loads_it else _Access.READ

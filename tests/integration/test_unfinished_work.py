@@ -13,7 +13,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from outlast import Refuse, testing
-from outlast.participants.calls import call, running
+from outlast.participants.calls import joining, running
 from tests.support.mariadb_bench import bench as mariadb_bench
 from tests.support.postgres_bench import bench as postgres_bench
 from tests.support.roles import PAY, ROLES, registered, run_as
@@ -164,6 +164,109 @@ async def test_work_that_can_complete_does_so_inside_the_branch(bench, function)
         assert await bench.balance("ann") == 100 - paid
 
 
+async def pay_and_refuse(branch):
+    await branch.execute(PAY)
+    await asyncio.sleep(0.01)
+    raise Refuse("poor")
+
+
+async def refuse_before_paying(branch):
+    if branch.gid:
+        raise Refuse("poor")
+    await branch.execute(PAY)
+
+
+async def passes_the_branch_on(branch):
+    await pay_and_refuse(branch)
+
+
+async def in_a_task_group(function, branch):
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(function(branch))
+    except* Refuse as errors:
+        raise errors.exceptions[0] from None
+
+
+def with_a_callback(function, branch):
+    asyncio.create_task(function(branch)).add_done_callback(asyncio.Task.exception)
+
+
+BACKGROUND = {
+    "gather": lambda function, branch: asyncio.gather(function(branch)),
+    "shield": lambda function, branch: asyncio.shield(function(branch)),
+    "wait_for": lambda function, branch: asyncio.create_task(asyncio.wait_for(function(branch), 60)),
+    "task group": lambda function, branch: asyncio.create_task(in_a_task_group(function, branch)),
+    "callback": with_a_callback,
+}
+
+
+@pytest.mark.parametrize("start", BACKGROUND)
+@pytest.mark.parametrize("function", [pay_and_refuse, passes_the_branch_on])
+@pytest.mark.parametrize("has_begun", [False, True])
+async def test_a_leftover_task_that_fails_is_refused_however_it_was_started(bench, start, function, has_begun):
+    began, returned = asyncio.Event(), asyncio.Event()
+
+    async def pay_first(branch):
+        await branch.execute(PAY)
+        began.set()
+        await returned.wait()
+        await function(branch)
+
+    async def work(branch):
+        BACKGROUND[start](pay_first if has_begun else function, branch)
+        if has_begun:
+            await began.wait()
+        returned.set()
+
+    assert await run_as(bench, "operation", work) == "poor"
+    assert await bench.balance("ann") == 100
+
+
+@pytest.mark.parametrize("start", ["gather", "shield", "wait_for", "callback"])
+async def test_a_leftover_task_may_refuse_before_its_first_statement(bench, start):
+    async def work(branch):
+        BACKGROUND[start](refuse_before_paying, branch)
+
+    assert await run_as(bench, "operation", work) == "poor"
+
+
+async def test_a_leftover_task_that_times_out_halfway_is_refused(bench):
+    async def pay_and_hang(branch, limit):
+        await branch.execute(PAY)
+        limit.reschedule(0)
+        await asyncio.Event().wait()
+
+    async def supervise(branch):
+        async with asyncio.timeout(None) as limit:
+            await asyncio.create_task(pay_and_hang(branch, limit))
+
+    async def work(branch):
+        asyncio.create_task(supervise(branch))  # noqa: RUF006
+
+    assert await run_as(bench, "operation", work) is not None
+    assert await bench.balance("ann") == 100
+
+
+@pytest.mark.parametrize("handler", ["operation", "awaited task", "leftover task"])
+async def test_the_failure_of_a_task_may_be_handled(bench, handler):
+    async def pay_with_a_fallback(branch):
+        try:
+            await asyncio.create_task(pay_and_refuse(branch))
+        except Refuse:
+            await pay_later(branch)
+
+    async def work(branch):
+        payment = pay_with_a_fallback(branch)
+        if handler == "leftover task":
+            asyncio.create_task(payment)  # noqa: RUF006
+        else:
+            await (payment if handler == "operation" else asyncio.create_task(payment))
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == 98
+
+
 def in_executor(function, *arguments):
     return asyncio.get_running_loop().run_in_executor(None, function, *arguments)
 
@@ -273,6 +376,25 @@ async def test_a_cancelled_task_may_be_kept_awaited_or_collected(bench, payment,
             cycle.append(cycle)
             del task, cycle
             await asyncio.to_thread(gc.collect)
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == 99
+
+
+@pytest.mark.parametrize("has_timeout", [False, True])
+async def test_a_task_may_be_cancelled_under_a_factory_that_wraps_coroutines(bench, has_timeout):
+    def factory(loop, coroutine, **options):  # like Sentry's
+        async def traced():
+            return await coroutine
+
+        return asyncio.Task(traced(), loop=loop, **options)
+
+    async def work(branch):
+        loop = asyncio.get_running_loop()
+        loop.set_task_factory(factory)
+        asyncio.create_task(asyncio.wait_for(pay_later(branch), 60) if has_timeout else pay_later(branch)).cancel()
+        loop.set_task_factory(None)
+        await branch.execute(PAY)
 
     assert await run_as(bench, "operation", work) is None
     assert await bench.balance("ann") == 99
@@ -581,7 +703,7 @@ async def test_a_task_that_only_needs_the_identifiers_may_outlive_the_operation(
 
 
 async def test_a_task_that_unexpectedly_writes_too_late_raises_an_alarm(bench, caplog, monkeypatch):
-    monkeypatch.setattr(call, "_POSSIBLE_USE_WITHIN_S", 0.01)
+    monkeypatch.setattr(joining, "_POSSIBLE_USE_WITHIN_S", 0.01)
     reason, task = await left_running(bench, pays_through_a_helper)
     assert reason is None
     assert "the operation is over" in str(task.exception())
