@@ -82,6 +82,7 @@ class Call(NamedTuple):
             raise _driver_error(error)  # noqa: B904  # it may have a cause of its own
         finally:
             call.over = True
+            call.tree.forget()
             calls_by_branch.pop(id(call.branch), None)
             current_call.reset(token)
         return _returned(call, value, self.check_result)
@@ -136,7 +137,7 @@ class Call(NamedTuple):
         finally:
             call.over = True
             call.followed.forget()
-            call.creators.clear()
+            call.tree.forget()
             calls_by_branch.pop(id(call.branch), None)
             current_call.reset(token)
         return value

@@ -91,10 +91,10 @@ class StatementWatch:
         self.fail(f"{name}() was called without await, so it did not run")
         return True
 
-    def follow(self, task: asyncio.Task[Any], coroutine: object) -> None:
-        """Follows a task that the application has just created for `coroutine`."""
+    def follow(self, task: asyncio.Task[Any]) -> None:
+        """Follows a task that the application has just created."""
         if self.is_running:
-            self._tasks.follow(task, coroutine, self.record_result)
+            self._tasks.follow(task, self.record_result)
 
     def record_result(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         """Remembers a coroutine that a thread or task has returned, and that the application may still await."""
@@ -186,9 +186,9 @@ def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
     return any(watch is not None and watch.notice(coroutine) for watch in watches)
 
 
-def _follow(task: asyncio.Task[Any], coroutine: object) -> None:
+def _follow(task: asyncio.Task[Any]) -> None:
     for watch in _watches.get():
-        watch.follow(task, coroutine)
+        watch.follow(task)
 
 
 def _record_result(watches: tuple[StatementWatch, ...], coroutine: Coroutine[Any, Any, Any]) -> None:

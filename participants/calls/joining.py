@@ -1,13 +1,14 @@
 """Waits for the tasks that a function has left working on its branch, and raises their unhandled exceptions."""
 
 import asyncio
-from typing import Any, Final
-from weakref import ref
+from typing import Final
 
-from .left_tasks import Use, is_free_worker, use_of_branch
+from .left_tasks import Use, is_free_worker, use_in_traceback, use_of_branch
+from .new_tasks import coroutines_of
 from .outcomes import Started
 from .references import close_cancelled, tasks_of
 from .running import RunningCall
+from .task_tree import AnyTask, Failure, has_unretrieved_error
 
 _POSSIBLE_USE_WITHIN_S: Final = 1.0
 """How long a call waits for tasks that may never use its branch, but at most half of the time that it has left."""
@@ -15,45 +16,86 @@ _POSSIBLE_USE_WITHIN_S: Final = 1.0
 _WORKER_POLL_S: Final = 0.005
 """How often a call checks whether a task that it is waiting for has turned out to be a shared worker."""
 
+_SETTLE_TURNS: Final = 5
+"""How many iterations of the event loop it may take for the end of a task to reach the code that awaits the task."""
+
 
 async def wait_for_tasks(call: RunningCall, value: object, deadline_s: float) -> None:
     """Waits for the tasks that the function, which has just returned `value`, has left working on its branch."""
+    ended_earlier = {task for task in call.tasks if task.done()} | {each.task for each in call.tree.failures}
+    users = await _wait(call, value, deadline_s)
+    if call.mistake is not None:
+        return
+    # A task that has delegated its statements to other tasks is also part of the work.
+    users.update(list(call.tree.ancestors(users)))
+    errors_of_users = {id(each.error) for each in call.tree.failures if each.task in users}
+    for failure in call.tree.failures:
+        if not _is_unhandled(failure, ended_earlier):
+            continue
+        use = Use.CERTAIN if id(failure.error) in errors_of_users else _use_before(failure, call, value)
+        if use is Use.CERTAIN:
+            failure.task.result()
+        if use is Use.POSSIBLE:
+            call.alarm(
+                f"passed its branch to a task that failed with {type(failure.error).__name__}. The branch was not"
+                " refused, so any work that the task should have done in it is missing: await the task"
+            )
+    for task in filter(has_unretrieved_error, users):  # the tree lacks tasks that were made with `asyncio.Task(...)`
+        task.result()
+
+
+async def _wait(call: RunningCall, value: object, deadline_s: float) -> set[AnyTask]:
+    """Waits until no task is expected to use the branch any more. Returns the tasks that have used it."""
     now_s = asyncio.get_running_loop().time
-    give_up_s = now_s() + _patience_s(deadline_s)
-    ended_earlier = {task for task in (*call.tasks, *call.creators.values()) if task.done()}
+    give_up_s = _give_up_s(deadline_s)
+    users: set[AnyTask] = set()
     while call.mistake is None:
         close_cancelled(call)
         tasks = [task for task in tasks_of(call) if not is_free_worker(task, call)]
         for task in tasks:
-            call.elsewhere.pop(task.get_coro(), None)  # a thread has returned the coroutine, and now a task runs it
+            for coroutine in coroutines_of(task):
+                call.elsewhere.pop(coroutine, None)  # a thread has returned the coroutine, and now a task runs it
         uses = {task: _expected_use(task, call, value) for task in tasks}
         call.tasks.update(task for task, use in uses.items() if use is Use.CERTAIN)
-        if joined := await _join(call):
-            for task in joined:
-                await _raise_unhandled(call, task, ended_earlier, deadline_s)
+        call.tasks.discard(asyncio.current_task())
+        if joined := set(call.tasks):
+            users |= joined
+            if await _join(call, joined):
+                give_up_s = _give_up_s(deadline_s)
+            call.tasks -= joined
+            await _settle()
             continue
-        possible = [task for task, use in uses.items() if use is Use.POSSIBLE]
+        # The creator of a failed task may still handle the exception or pass it on, as a task group does.
+        deciding = set(call.tree.ancestors(each.task for each in call.tree.failures if each.task in users))
+        possible = [task for task, use in uses.items() if use is Use.POSSIBLE or task in deciding]
         if not possible or now_s() >= give_up_s:
-            return
+            break
         await asyncio.wait(possible, timeout=give_up_s - now_s())
+        await _settle()
+    return users
 
 
-def _patience_s(deadline_s: float) -> float:
-    return min(_POSSIBLE_USE_WITHIN_S, (deadline_s - asyncio.get_running_loop().time()) / 2)
+def _give_up_s(deadline_s: float) -> float:
+    now_s = asyncio.get_running_loop().time()
+    return now_s + min(_POSSIBLE_USE_WITHIN_S, (deadline_s - now_s) / 2)
 
 
-def _expected_use(task: asyncio.Task[Any], call: RunningCall, value: object) -> Use:
-    if task.get_coro() in call.unstarted.values():
+def _expected_use(task: AnyTask, call: RunningCall, value: object) -> Use:
+    if any(coroutine in call.unstarted.values() for coroutine in coroutines_of(task)):
         return Use.CERTAIN
     return Use.NONE if isinstance(value, Started) else use_of_branch(task, call)
 
 
-async def _join(call: RunningCall) -> set[asyncio.Task[Any]]:
-    """Waits until the other tasks in `call.tasks` have ended or are free workers. Removes and returns them."""
-    call.tasks.discard(asyncio.current_task())
-    tasks = set(call.tasks)
+def _use_before(failure: Failure, call: RunningCall, value: object) -> Use:
+    return Use.NONE if isinstance(value, Started) else use_in_traceback(failure.traceback, call)
+
+
+async def _join(call: RunningCall, tasks: set[AnyTask]) -> bool:
+    """Waits until `tasks` have ended or are free workers. Returns whether there was anything to wait for."""
+    has_waited = False
     try:
         while working := [task for task in tasks if not task.done() and not is_free_worker(task, call)]:
+            has_waited = True
             await asyncio.wait(working, timeout=_WORKER_POLL_S)
     except asyncio.CancelledError:
         names = sorted(getattr(task.get_coro(), "__qualname__", "?") for task in working if not task.done())
@@ -63,30 +105,20 @@ async def _join(call: RunningCall) -> set[asyncio.Task[Any]]:
             " it branch.gid and branch.branch instead of the branch",
         )
         raise
-    call.tasks -= tasks
-    return tasks
+    return has_waited
 
 
-async def _raise_unhandled(
-    call: RunningCall, task: asyncio.Task[Any], ended_earlier: set[asyncio.Task[Any]], deadline_s: float
-) -> None:
-    """Raises the exception of `task`, unless the function or the task's creator has handled it.
+async def _settle() -> None:
+    """Lets the callbacks of tasks that have just ended run. They may handle an exception, or start more work."""
+    for _ in range(_SETTLE_TURNS):
+        await asyncio.sleep(0)
 
-    That an exception was retrieved does not mean that it was handled: `gather`, `shield`, `wait_for` and a callback
-    that logs it all retrieve it. So the exception is followed from each task to the one that created it.
 
-    ended_earlier: the tasks that had ended when the function returned.
-    """
-    # `task.exception()` would mark the exception as retrieved, and asyncio has no public way to ask whether it is.
-    while task.done() and (task.cancelled() or getattr(task, "_exception", None) is not None):
-        creator = call.creators.get(ref(task))
-        if creator is asyncio.current_task():
-            creator = None
-        is_orphan = task not in ended_earlier and (creator is None or creator in ended_earlier)
-        if not task.cancelled() and (is_orphan or getattr(task, "_log_traceback", False)):
-            task.result()
-        if creator is None:
-            return
-        if not creator.done():
-            await asyncio.wait([creator], timeout=_patience_s(deadline_s))
-        task = creator
+def _is_unhandled(failure: Failure, ended_earlier: set[AnyTask]) -> bool:
+    """Whether no code can have reacted to a failure. ended_earlier: the tasks that ended before the function did."""
+    if has_unretrieved_error(failure.task):
+        return True
+    if failure.was_awaited:
+        return False
+    # Code that was still running may have inspected the exception, as after `gather(return_exceptions=True)`.
+    return failure.task not in ended_earlier and failure.creator in (None, asyncio.current_task())

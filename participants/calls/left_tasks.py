@@ -6,12 +6,12 @@ counts as `POSSIBLE`.
 """
 
 import asyncio
-import gc
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from enum import IntEnum
 from functools import lru_cache
 from inspect import getcoroutinelocals
-from types import CodeType, CoroutineType, MethodType
+from traceback import walk_tb
+from types import CodeType, CoroutineType, TracebackType
 from typing import Any, Final, TypeAlias
 
 from .new_tasks import coroutines_given_to
@@ -41,17 +41,35 @@ class Use(IntEnum):
 def use_of_branch(task: asyncio.Task[Any], call: RunningCall) -> Use:
     """Examines the coroutine of `task`, those that it is awaiting, and those that it was given as arguments."""
     wanted = (call.branch, *call.lent)
+    coroutines = {each for awaited in _await_chain(task) for each in (awaited, *coroutines_given_to(awaited))}
     use = Use.NONE
-    for awaited in _await_chain(task):
-        for coroutine in (awaited, *coroutines_given_to(awaited)):
-            if holds(coroutine, wanted):
-                uses = [
-                    _use_of_variable(coroutine.cr_code, name) if any(value is each for each in wanted) else Use.POSSIBLE
-                    for name, value in getcoroutinelocals(coroutine).items()
-                    if leads_to([value], wanted)
-                ]
-                use = max(use, max(uses, default=Use.POSSIBLE))
+    for coroutine in coroutines:
+        if not holds(coroutine, wanted):
+            continue
+        variables = getcoroutinelocals(coroutine)
+        # A wrapper holds the branch through the coroutine that it wraps, which is examined separately.
+        own = {
+            name: each for name, each in variables.items() if type(each) is not CoroutineType or each not in coroutines
+        }
+        is_wrapper = len(own) < len(variables)
+        use = max(use, max(_uses(coroutine.cr_code, own, wanted), default=Use.NONE if is_wrapper else Use.POSSIBLE))
     return use
+
+
+def use_in_traceback(traceback: TracebackType | None, call: RunningCall) -> Use:
+    """Like `use_of_branch`, for a task that has failed with `traceback`."""
+    wanted = (call.branch, *call.lent)
+    frames = (frame for frame, _line in walk_tb(traceback))
+    return max((use for frame in frames for use in _uses(frame.f_code, frame.f_locals, wanted)), default=Use.NONE)
+
+
+def _uses(code: CodeType, variables: Mapping[str, object], wanted: Sequence[object]) -> Iterator[Use]:
+    """How `code` uses each of its variables that leads to one of `wanted`."""
+    for name, value in variables.items():
+        if any(value is each for each in wanted):
+            yield _use_of_variable(code, name)
+        elif leads_to([value], wanted):
+            yield Use.POSSIBLE
 
 
 def is_free_worker(task: asyncio.Task[Any], call: RunningCall) -> bool:
@@ -64,10 +82,7 @@ def is_free_worker(task: asyncio.Task[Any], call: RunningCall) -> bool:
     if not is_task_of(call, task):
         return True
     chain = list(_await_chain(task))
-    if not chain or not _waits_for_job(chain[-1]):
-        return False
-    may_time_out = any(map(_has_timeout, chain))
-    return not any(_keeps_branch(coroutine, call, may_raise=may_time_out) for coroutine in chain)
+    return bool(chain) and _waits_for_job(chain[-1]) and not any(_keeps_branch(each, call) for each in chain)
 
 
 def _await_chain(task: asyncio.Task[Any]) -> Iterator[_Coroutine]:
@@ -76,14 +91,8 @@ def _await_chain(task: asyncio.Task[Any]) -> Iterator[_Coroutine]:
     while isinstance(coroutine, CoroutineType) and coroutine.cr_frame is not None:
         yield coroutine
         # In Python 3.11, `wait_for` runs its argument in a separate task.
-        if _is_wait_for(coroutine) and isinstance(inner := getcoroutinelocals(coroutine).get("fut"), asyncio.Task):
-            coroutine = inner.get_coro()
-        else:
-            coroutine = coroutine.cr_await
-
-
-def _is_wait_for(coroutine: _Coroutine) -> bool:
-    return coroutine.cr_code.co_name == "wait_for"
+        inner = getcoroutinelocals(coroutine).get("fut") if coroutine.cr_code.co_name == "wait_for" else None
+        coroutine = inner.get_coro() if isinstance(inner, asyncio.Task) else coroutine.cr_await
 
 
 def _waits_for_job(coroutine: _Coroutine) -> bool:
@@ -91,25 +100,16 @@ def _waits_for_job(coroutine: _Coroutine) -> bool:
     return coroutine.cr_code is asyncio.Queue.get.__code__ and bool(getcoroutinelocals(coroutine)["self"].empty())
 
 
-def _has_timeout(coroutine: _Coroutine) -> bool:
-    """Whether `coroutine` is `wait_for`, or is inside an `asyncio.timeout` block."""
-    # An open block has left its `__aexit__` method on the coroutine's stack, or since Python 3.14 its `self`.
-    stack = (each.__self__ if type(each) is MethodType else each for each in gc.get_referents(coroutine))
-    return _is_wait_for(coroutine) or any(type(each) is asyncio.Timeout for each in stack)
-
-
-def _keeps_branch(coroutine: _Coroutine, call: RunningCall, *, may_raise: bool) -> bool:
+def _keeps_branch(coroutine: _Coroutine, call: RunningCall) -> bool:
     """Whether `coroutine` can still reach the branch, as a worker does while it collects a batch.
 
     The variables of a finished job do not count, because the next job overwrites them.
-
-    may_raise: the coroutine may resume with an exception instead of a job.
     """
     frame = coroutine.cr_frame
     return frame is not None and any(
         value is not coroutine.cr_await
         and leads_to([value], (call.branch, *call.lent))
-        and not is_assigned_next(frame.f_code, frame.f_lasti, name, may_raise=may_raise)
+        and not is_assigned_next(frame.f_code, frame.f_lasti, name)
         for name, value in frame.f_locals.items()
     )
 

@@ -8,16 +8,15 @@ Python reports a dropped coroutine without its history. That is misleading in tw
 
 import asyncio
 import gc
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import cache, partial, wraps
 from inspect import CORO_CREATED, getcoroutinestate
-from types import CoroutineType, FunctionType
+from types import CellType, CoroutineType, FunctionType
 from typing import Any
 
 from .patching import Method, wrap_method
 
 AnyCoroutine = Coroutine[Any, Any, Any]
-TaskHandler = Callable[[asyncio.Task[Any], object], None]
 
 
 def is_unstarted(coroutine: AnyCoroutine) -> bool:
@@ -25,10 +24,8 @@ def is_unstarted(coroutine: AnyCoroutine) -> bool:
     return getcoroutinestate(coroutine) == CORO_CREATED
 
 
-def on_new_task(handle: TaskHandler) -> None:
+def on_new_task(handle: Callable[[asyncio.Task[Any]], None]) -> None:
     """From now on, calls `handle` with each task that the running loop, or another of its class, creates.
-
-    `handle` also gets the coroutine that the application passed. The task may run a wrapper that a factory has added.
 
     A task factory could do the same, but a loop has only one, and libraries such as anyio depend on which it is.
     """
@@ -37,12 +34,12 @@ def on_new_task(handle: TaskHandler) -> None:
 
 
 @cache
-def _watch_loops(kind: type, handle: TaskHandler) -> None:
+def _watch_loops(kind: type, handle: Callable[[asyncio.Task[Any]], None]) -> None:
     def wrap(create_task: Method) -> Method:
         @wraps(create_task)
-        def watched(loop: asyncio.AbstractEventLoop, /, coro: object, *arguments: Any, **options: Any) -> Any:
-            task = create_task(loop, coro, *arguments, **options)
-            handle(task, coro)
+        def watched(loop: asyncio.AbstractEventLoop, /, *arguments: Any, **options: Any) -> Any:
+            task = create_task(loop, *arguments, **options)
+            handle(task)
             return task
 
         return watched
@@ -61,21 +58,15 @@ class FollowedTasks:
     __slots__ = ("_arguments",)
 
     def __init__(self) -> None:
-        self._arguments: dict[asyncio.Task[Any], list[AnyCoroutine]] = {}
+        self._arguments: dict[asyncio.Task[Any], Sequence[AnyCoroutine]] = {}
         """The coroutines given to each running or cancelled task. They are kept so that they are not dropped."""
 
-    def follow(self, task: asyncio.Task[Any], coroutine: object, record_result: Callable[[AnyCoroutine], None]) -> None:
-        """Follows a task that has just been created for `coroutine`.
-
-        If the task returns a coroutine, calls `record_result` with it before the code that awaits the task resumes.
-        """
+    def follow(self, task: asyncio.Task[Any], record_result: Callable[[AnyCoroutine], None]) -> None:
+        """Follows a new task. If it returns a coroutine, calls `record_result` before those who await it resume."""
         if task.done():  # an eager task
             self._ended(record_result, task)
             return
-        arguments: list[AnyCoroutine] = list(coroutines_given_to(coroutine))
-        if type(coroutine) is CoroutineType and coroutine is not task.get_coro():
-            arguments.append(coroutine)
-        if arguments:
+        if arguments := coroutines_given_to(task.get_coro()):
             self._arguments[task] = arguments
         task.add_done_callback(partial(self._ended, record_result))
 
@@ -103,19 +94,32 @@ class FollowedTasks:
         self._arguments.clear()
 
 
-def coroutines_given_to(coroutine: object) -> Iterator["CoroutineType[Any, Any, Any]"]:
-    """The unstarted coroutines among the arguments of `coroutine`, and among their arguments in turn."""
+def coroutines_of(task: asyncio.Task[Any]) -> list[object]:
+    """The coroutine of `task`, and the unstarted ones that it was given."""
+    return [task.get_coro(), *coroutines_given_to(task.get_coro())]
+
+
+def coroutines_given_to(coroutine: object) -> list["CoroutineType[Any, Any, Any]"]:
+    """The unstarted coroutines among the arguments of `coroutine`, and among their arguments in turn.
+
+    Variables of enclosing functions count too. That is how a task factory such as Sentry's wraps a coroutine.
+    """
     if type(coroutine) is not CoroutineType:
-        return
-    for argument in gc.get_referents(coroutine):
-        for each in _items(argument):
-            if type(each) is CoroutineType and is_unstarted(each):
-                yield each
-                yield from coroutines_given_to(each)
+        return []
+    found, pending = {coroutine: None}, [coroutine]
+    while pending:
+        for argument in gc.get_referents(pending.pop()):
+            for each in _items(argument):
+                if type(each) is CoroutineType and is_unstarted(each) and each not in found:
+                    found[each] = None
+                    pending.append(each)
+    return list(found)[1:]
 
 
 def _items(argument: Any) -> Sequence[object]:
-    """The items of a list or tuple of coroutines, such as `*coroutines`. Other lists are data, and may be long."""
+    """The content of a cell, or the items of a list or tuple of coroutines. Other lists are data, and may be long."""
+    if type(argument) is CellType:
+        return gc.get_referents(argument)
     if type(argument) in (list, tuple) and argument and type(argument[0]) is CoroutineType:
         return list(argument)
     return (argument,)

@@ -13,7 +13,6 @@ from contextvars import Context
 from functools import partial
 from types import CellType, FunctionType, ModuleType
 from typing import Any, Final
-from weakref import ref
 
 from .dropped import is_collected, is_off_loop, of_unknown_origin, on_dropped_coroutine, on_returned_coroutine
 from .new_tasks import on_new_task
@@ -43,13 +42,12 @@ def watch_new_tasks() -> None:
     on_new_task(_follow)
 
 
-def _follow(task: asyncio.Task[Any], coroutine: object) -> None:
+def _follow(task: asyncio.Task[Any]) -> None:
     call = current_call.get()
     if call is None or call.over:
         return
-    if creator := asyncio.current_task(task.get_loop()):
-        call.creators[ref(task)] = creator
-    call.followed.follow(task, coroutine, partial(_record_result, call))
+    call.tree.add(task)
+    call.followed.follow(task, partial(_record_result, call))
 
 
 def close_cancelled(call: RunningCall) -> None:

@@ -13,10 +13,10 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum, auto
 from typing import Any, Final
-from weakref import ref
 
 from .new_tasks import FollowedTasks
 from .outcomes import Refuse
+from .task_tree import TaskTree
 
 _log = logging.getLogger(__name__)
 
@@ -47,7 +47,6 @@ class RunningCall:
         "blocks",
         "branch",
         "busy",
-        "creators",
         "elsewhere",
         "failed",
         "followed",
@@ -60,6 +59,7 @@ class RunningCall:
         "pooled",
         "restarts",
         "tasks",
+        "tree",
         "unstarted",
         "writes",
     )
@@ -86,8 +86,7 @@ class RunningCall:
         self.pooled: object = None
         """The driver's connection, if it is in `lent`. Unlike the rest of `lent`, earlier calls have used it too."""
         self.followed = FollowedTasks()
-        self.creators: dict[ref[asyncio.Task[Any]], asyncio.Task[Any]] = {}
-        """For each task of the call, the task that created it. A strong key would keep the task's result alive."""
+        self.tree = TaskTree()
         self.busy: asyncio.Task[Any] | None = None
         """The task whose statement is running."""
         self.tasks: set[asyncio.Task[Any]] = set()

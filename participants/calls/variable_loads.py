@@ -50,15 +50,13 @@ def loads_in(code: CodeType) -> Iterator[Load]:
 
 
 @lru_cache(maxsize=_CACHED_ANSWERS)
-def is_assigned_next(code: CodeType, offset: int, variable: str, *, may_raise: bool) -> bool:
+def is_assigned_next(code: CodeType, offset: int, variable: str) -> bool:
     """Whether `code`, which is suspended at `offset`, goes on to assign `variable`, and on no path reads it first.
 
-    may_raise: also follow the paths into exception handlers.
+    Paths into exception handlers are not followed.
     """
-    bytecode = dis.Bytecode(code)
-    instructions = {each.offset: each for each in bytecode}
+    instructions = {each.offset: each for each in dis.get_instructions(code)}
     following = dict(pairwise(instructions))
-    handlers = bytecode.exception_entries if may_raise else []  # type: ignore[attr-defined]
     start = max(each for each in instructions if each <= offset)
     pending, seen, is_assigned = [start], {start}, False
     while pending:
@@ -69,9 +67,7 @@ def is_assigned_next(code: CodeType, offset: int, variable: str, *, may_raise: b
         if access is _Access.ASSIGN:
             is_assigned = True
             continue
-        successors = {each.target for each in handlers if each.start <= instruction.offset < each.end}
-        if instruction.opcode in dis.hasjrel:
-            successors.add(instruction.argval)
+        successors = {instruction.argval} if instruction.opcode in dis.hasjrel else set()
         if not instruction.opname.startswith(_NEVER_FALL_THROUGH) and instruction.offset in following:
             successors.add(following[instruction.offset])
         pending += successors - seen

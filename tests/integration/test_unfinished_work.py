@@ -192,12 +192,39 @@ def with_a_callback(function, branch):
     asyncio.create_task(function(branch)).add_done_callback(asyncio.Task.exception)
 
 
+async def leaves_a_gather(function, branch):
+    asyncio.gather(function(branch))
+
+
+def tracing_factory(loop, coroutine, **options):
+    """Wraps each coroutine, like Sentry's task factory."""
+
+    async def span():
+        return await coroutine
+
+    return asyncio.Task(span(), loop=loop, **options)
+
+
+def traced(function, branch):
+    async def through_a_closure():
+        await function(branch)
+
+    loop = asyncio.get_running_loop()
+    loop.set_task_factory(tracing_factory)
+    task = asyncio.create_task(asyncio.wait_for(through_a_closure(), 60))
+    loop.set_task_factory(None)
+    return task
+
+
 BACKGROUND = {
     "gather": lambda function, branch: asyncio.gather(function(branch)),
     "shield": lambda function, branch: asyncio.shield(function(branch)),
     "wait_for": lambda function, branch: asyncio.create_task(asyncio.wait_for(function(branch), 60)),
     "task group": lambda function, branch: asyncio.create_task(in_a_task_group(function, branch)),
     "callback": with_a_callback,
+    "nested gather": lambda function, branch: asyncio.create_task(leaves_a_gather(function, branch)),
+    "traced": traced,
+    "constructor": lambda function, branch: asyncio.Task(function(branch)),
 }
 
 
@@ -248,8 +275,70 @@ async def test_a_leftover_task_that_times_out_halfway_is_refused(bench):
     assert await bench.balance("ann") == 100
 
 
+async def test_a_leftover_task_that_fails_after_its_subtask_has_written_is_refused(bench):
+    async def delegate(payment):
+        await asyncio.gather(payment)
+        raise Refuse("poor")
+
+    async def work(branch):
+        asyncio.create_task(delegate(pay_later(branch)))  # noqa: RUF006
+
+    assert await run_as(bench, "operation", work) == "poor"
+    assert await bench.balance("ann") == 100
+
+
+async def test_a_task_that_fails_unnoticed_while_the_operation_runs_is_refused(bench):
+    async def work(branch):
+        await asyncio.wait([asyncio.create_task(refuse_before_paying(branch))])
+
+    assert await run_as(bench, "operation", work) == "poor"
+
+
+@pytest.mark.parametrize("passes_it_on", [False, True])
+async def test_a_failed_task_that_may_have_needed_the_branch_raises_an_alarm(bench, caplog, passes_it_on):
+    async def notify(branch):
+        raise ConnectionError(branch.gid)
+
+    async def describe(branch):
+        raise ConnectionError(repr(branch))
+
+    async def work(branch):
+        with_a_callback(describe if passes_it_on else notify, branch)
+        asyncio.create_task(pay_later(branch))  # noqa: RUF006
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == 99
+    assert ("passed its branch to a task that failed with ConnectionError" in caplog.text) is passes_it_on
+
+
+async def test_the_callback_of_a_leftover_task_may_start_more_work(bench, monkeypatch):
+    monkeypatch.setattr(joining, "_WORKER_POLL_S", 0)  # so that the task is seen to end before its callback runs
+
+    async def work(branch):
+        asyncio.create_task(pay_later(branch)).add_done_callback(lambda _: asyncio.create_task(pay_later(branch)))
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == 98
+
+
+@pytest.mark.parametrize("through_gather", [False, True])
+async def test_a_leftover_task_may_handle_the_failure_of_another(bench, through_gather):
+    async def ignore_refusal(payment):
+        with suppress(Refuse):
+            await payment
+
+    async def work(branch):
+        start = asyncio.gather if through_gather else asyncio.create_task
+        asyncio.create_task(ignore_refusal(start(pay_and_refuse(branch))))  # noqa: RUF006
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == 99
+
+
 @pytest.mark.parametrize("handler", ["operation", "awaited task", "leftover task"])
-async def test_the_failure_of_a_task_may_be_handled(bench, handler):
+async def test_the_failure_of_a_task_may_be_handled(bench, handler, monkeypatch):
+    monkeypatch.setattr(joining, "_WORKER_POLL_S", 0)  # so that a task is seen to fail before its creator resumes
+
     async def pay_with_a_fallback(branch):
         try:
             await asyncio.create_task(pay_and_refuse(branch))
@@ -383,15 +472,9 @@ async def test_a_cancelled_task_may_be_kept_awaited_or_collected(bench, payment,
 
 @pytest.mark.parametrize("has_timeout", [False, True])
 async def test_a_task_may_be_cancelled_under_a_factory_that_wraps_coroutines(bench, has_timeout):
-    def factory(loop, coroutine, **options):  # like Sentry's
-        async def traced():
-            return await coroutine
-
-        return asyncio.Task(traced(), loop=loop, **options)
-
     async def work(branch):
         loop = asyncio.get_running_loop()
-        loop.set_task_factory(factory)
+        loop.set_task_factory(tracing_factory)
         asyncio.create_task(asyncio.wait_for(pay_later(branch), 60) if has_timeout else pay_later(branch)).cancel()
         loop.set_task_factory(None)
         await branch.execute(PAY)

@@ -61,6 +61,7 @@ def in_a_closure(go, branch):
     [
         (lambda go, branch: unrelated(go, branch.gid), Use.NONE),
         (reads_identifiers, Use.NONE),
+        (lambda go, branch: asyncio.wait_for(reads_identifiers(go, branch), 60), Use.NONE),
         (lambda go, branch: unrelated(go, SimpleNamespace(branch=branch)), Use.POSSIBLE),
         (passes_it_first, Use.POSSIBLE),
         (passes_it_last, Use.POSSIBLE),
@@ -117,23 +118,14 @@ async def overwrites_the_branch_conditionally(jobs):
         branch.run(job[1])
 
 
-async def flushes_after_wait_for(jobs):
-    while True:
-        try:
-            branch, _ = await asyncio.wait_for(jobs.get(), 60)
-            branch.run(0)
-        except TimeoutError:
-            branch.run(1)
-
-
-async def flushes_after_a_timeout_block(jobs):
+async def has_a_timeout_block(jobs):
     while True:
         try:
             async with asyncio.timeout(60):
-                branch, _ = await jobs.get()
-            branch.run(0)
+                branch, amount = await jobs.get()
         except TimeoutError:
-            branch.run(1)
+            continue
+        branch.run(amount)
 
 
 async def has_the_branch_on_its_stack(jobs):
@@ -148,9 +140,8 @@ async def has_the_branch_on_its_stack(jobs):
         (overwrites_the_job, True),
         (reports_errors_to_the_job, True),
         (has_an_idle_timeout, True),
+        (has_a_timeout_block, True),
         (overwrites_the_branch_conditionally, False),
-        (flushes_after_wait_for, False),
-        (flushes_after_a_timeout_block, False),
         (has_the_branch_on_its_stack, False),
     ],
 )
