@@ -4,6 +4,7 @@
     is a plain function, on an async branch                       runs it in a thread (see `placement`)
     returns a coroutine or another awaitable                      awaits it (on SQLite: is_async)
     leaves a task that uses the branch                            waits for the task, and fails with its exception
+    leaves a task that fails before it has written                fails, or raises an alarm (see `joining`)
     leaves a task that only reads the branch's identifiers        does not wait
     leaves a shared worker that has run its statements            waits until the worker is free
     leaves a task that may or may not use the branch              waits briefly; a later use raises an alarm
@@ -91,6 +92,7 @@ class Call(NamedTuple):
         """Like `run`, on an async branch. Also raises `TimeoutError` after `within_s`."""
         watch_new_tasks()
         call = self._begin(branch)
+        call.task = asyncio.current_task()
         try:
             deadline_s = asyncio.get_running_loop().time() + within_s
             async with asyncio.timeout_at(deadline_s):
@@ -125,7 +127,7 @@ class Call(NamedTuple):
                 value = await value
             while type(value) is CoroutineType:  # `return branch.execute(...)` in an `async def`
                 value = await value
-            call.tasks.discard(asyncio.current_task())
+            call.tasks.discard(call.task)
             # Searching all tasks is slow, and needless unless something new refers to the branch.
             if call.tasks or call.unstarted or call.lent or sys.getrefcount(call.branch) != references:
                 await wait_for_tasks(call, value, deadline_s)
@@ -136,6 +138,7 @@ class Call(NamedTuple):
             raise
         finally:
             call.over = True
+            call.task = None  # a task that outlives the call keeps `call` alive
             call.followed.forget()
             call.tree.forget()
             calls_by_branch.pop(id(call.branch), None)

@@ -3,9 +3,9 @@
 import asyncio
 from typing import Final
 
-from .left_tasks import Use, is_free_worker, use_in_traceback, use_of_branch
+from .left_tasks import Use, is_free_worker, use_of_branch
 from .new_tasks import coroutines_of
-from .outcomes import Started
+from .outcomes import Refuse, Started
 from .references import close_cancelled, tasks_of
 from .running import RunningCall
 from .task_tree import AnyTask, Failure, has_unretrieved_error
@@ -23,28 +23,26 @@ _SETTLE_TURNS: Final = 5
 async def wait_for_tasks(call: RunningCall, value: object, deadline_s: float) -> None:
     """Waits for the tasks that the function, which has just returned `value`, has left working on its branch."""
     ended_earlier = {task for task in call.tasks if task.done()} | {each.task for each in call.tree.failures}
-    users = await _wait(call, value, deadline_s)
+    users = await _wait(call, value, deadline_s, ended_earlier)
     if call.mistake is not None:
         return
-    # A task that has delegated its statements to other tasks is also part of the work.
-    users.update(list(call.tree.ancestors(users)))
-    errors_of_users = {id(each.error) for each in call.tree.failures if each.task in users}
     for failure in call.tree.failures:
-        if not _is_unhandled(failure, ended_earlier):
-            continue
-        use = Use.CERTAIN if id(failure.error) in errors_of_users else _use_before(failure, call, value)
-        if use is Use.CERTAIN:
+        if has_unretrieved_error(failure.task):
             failure.task.result()
-        if use is Use.POSSIBLE:
-            call.alarm(
-                f"passed its branch to a task that failed with {type(failure.error).__name__}. The branch was not"
-                " refused, so any work that the task should have done in it is missing: await the task"
-            )
+        if not _is_orphaned(failure, ended_earlier):
+            continue
+        # Statements on a session or on the driver's connection are not seen, so they may have been writes.
+        if failure.has_written or call.lent or isinstance(failure.error, Refuse):
+            failure.task.result()
+        call.alarm(
+            f"left a task that failed with {type(failure.error).__name__} before it wrote anything. The branch was not"
+            " refused, so any writes that the task should have made are missing: await the task"
+        )
     for task in filter(has_unretrieved_error, users):  # the tree lacks tasks that were made with `asyncio.Task(...)`
         task.result()
 
 
-async def _wait(call: RunningCall, value: object, deadline_s: float) -> set[AnyTask]:
+async def _wait(call: RunningCall, value: object, deadline_s: float, ended_earlier: set[AnyTask]) -> set[AnyTask]:
     """Waits until no task is expected to use the branch any more. Returns the tasks that have used it."""
     now_s = asyncio.get_running_loop().time
     give_up_s = _give_up_s(deadline_s)
@@ -57,16 +55,18 @@ async def _wait(call: RunningCall, value: object, deadline_s: float) -> set[AnyT
                 call.elsewhere.pop(coroutine, None)  # a thread has returned the coroutine, and now a task runs it
         uses = {task: _expected_use(task, call, value) for task in tasks}
         call.tasks.update(task for task, use in uses.items() if use is Use.CERTAIN)
-        call.tasks.discard(asyncio.current_task())
         if joined := set(call.tasks):
             users |= joined
+            for task in joined:
+                call.tree.record_use(task)
             if await _join(call, joined):
                 give_up_s = _give_up_s(deadline_s)
             call.tasks -= joined
             await _settle()
             continue
         # The creator of a failed task may still handle the exception or pass it on, as a task group does.
-        deciding = set(call.tree.ancestors(each.task for each in call.tree.failures if each.task in users))
+        failed = {each.task for each in call.tree.failures} - ended_earlier
+        deciding = {ancestor for task in failed for ancestor in call.tree.running_ancestors(task)}
         possible = [task for task, use in uses.items() if use is Use.POSSIBLE or task in deciding]
         if not possible or now_s() >= give_up_s:
             break
@@ -84,10 +84,6 @@ def _expected_use(task: AnyTask, call: RunningCall, value: object) -> Use:
     if any(coroutine in call.unstarted.values() for coroutine in coroutines_of(task)):
         return Use.CERTAIN
     return Use.NONE if isinstance(value, Started) else use_of_branch(task, call)
-
-
-def _use_before(failure: Failure, call: RunningCall, value: object) -> Use:
-    return Use.NONE if isinstance(value, Started) else use_in_traceback(failure.traceback, call)
 
 
 async def _join(call: RunningCall, tasks: set[AnyTask]) -> bool:
@@ -114,11 +110,9 @@ async def _settle() -> None:
         await asyncio.sleep(0)
 
 
-def _is_unhandled(failure: Failure, ended_earlier: set[AnyTask]) -> bool:
+def _is_orphaned(failure: Failure, ended_earlier: set[AnyTask]) -> bool:
     """Whether no code can have reacted to a failure. ended_earlier: the tasks that ended before the function did."""
-    if has_unretrieved_error(failure.task):
-        return True
-    if failure.was_awaited:
-        return False
     # Code that was still running may have inspected the exception, as after `gather(return_exceptions=True)`.
-    return failure.task not in ended_earlier and failure.creator in (None, asyncio.current_task())
+    if failure.was_awaited or failure.task in ended_earlier:
+        return False
+    return failure.creator is None or failure.creator() is asyncio.current_task()

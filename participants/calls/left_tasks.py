@@ -10,8 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from enum import IntEnum
 from functools import lru_cache
 from inspect import getcoroutinelocals
-from traceback import walk_tb
-from types import CodeType, CoroutineType, TracebackType
+from types import CodeType, CoroutineType
 from typing import Any, Final, TypeAlias
 
 from .new_tasks import coroutines_given_to
@@ -54,13 +53,6 @@ def use_of_branch(task: asyncio.Task[Any], call: RunningCall) -> Use:
         is_wrapper = len(own) < len(variables)
         use = max(use, max(_uses(coroutine.cr_code, own, wanted), default=Use.NONE if is_wrapper else Use.POSSIBLE))
     return use
-
-
-def use_in_traceback(traceback: TracebackType | None, call: RunningCall) -> Use:
-    """Like `use_of_branch`, for a task that has failed with `traceback`."""
-    wanted = (call.branch, *call.lent)
-    frames = (frame for frame, _line in walk_tb(traceback))
-    return max((use for frame in frames for use in _uses(frame.f_code, frame.f_locals, wanted)), default=Use.NONE)
 
 
 def _uses(code: CodeType, variables: Mapping[str, object], wanted: Sequence[object]) -> Iterator[Use]:

@@ -58,6 +58,7 @@ class RunningCall:
         "over",
         "pooled",
         "restarts",
+        "task",
         "tasks",
         "tree",
         "unstarted",
@@ -86,6 +87,8 @@ class RunningCall:
         self.pooled: object = None
         """The driver's connection, if it is in `lent`. Unlike the rest of `lent`, earlier calls have used it too."""
         self.followed = FollowedTasks()
+        self.task: asyncio.Task[Any] | None = None
+        """The task that runs the function, on an async branch."""
         self.tree = TaskTree()
         self.busy: asyncio.Task[Any] | None = None
         """The task whose statement is running."""

@@ -1,15 +1,19 @@
-"""Records which task of a call created which, and which of them have failed.
+"""Records which task of a call created which, and the failures of those that work in the branch.
 
 asyncio only knows whether an exception was retrieved, which does not mean that it was handled: `gather`, `shield` and a
 callback that logs the exception all retrieve it.
+
+Other tasks are referenced only weakly. A task keeps its result and its traceback's variables alive, and those may hold
+a connection that the application is waiting for, or a coroutine whose missing `await` has yet to be noticed.
 """
 
 import asyncio
-from collections.abc import Iterable, Iterator
-from inspect import CO_COROUTINE
+from collections.abc import Iterator
+from dataclasses import dataclass
+from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE
 from types import TracebackType
 from typing import Any, NamedTuple
-from weakref import ref
+from weakref import WeakKeyDictionary, ref
 
 AnyTask = asyncio.Task[Any]
 
@@ -19,17 +23,34 @@ def has_unretrieved_error(task: AnyTask) -> bool:
     return getattr(task, "_log_traceback", False)  # asyncio has no public way to ask
 
 
+@dataclass(slots=True)
+class _Node:
+    task: ref[AnyTask]
+    creator: "_Node | None" = None
+    uses_branch: bool = False
+    """The task, or one that it has created, works in the branch."""
+    has_written: bool = False
+
+    def lineage(self) -> Iterator["_Node"]:
+        node: _Node | None = self
+        while node is not None:
+            yield node
+            node = node.creator
+
+
 class Failure(NamedTuple):
-    """A task that has ended with an exception.
+    """A task that has worked in the branch, and has ended with an exception.
 
     traceback: the exception's traceback when the task ended.
     creator: the task that created `task`, if that one was still running.
+    has_written: the task, or one that it has created, has run a statement that is not a plain query.
     """
 
     task: AnyTask
     error: BaseException
     traceback: TracebackType | None
-    creator: AnyTask | None
+    creator: ref[AnyTask] | None
+    has_written: bool
 
     @property
     def was_awaited(self) -> bool:
@@ -37,45 +58,68 @@ class Failure(NamedTuple):
         latest = self.error.__traceback__
         if latest is None:  # whoever caught the exception has cleared it
             return True
-        return latest is not self.traceback and bool(latest.tb_frame.f_code.co_flags & CO_COROUTINE)
+        return latest is not self.traceback and bool(
+            latest.tb_frame.f_code.co_flags & (CO_COROUTINE | CO_ASYNC_GENERATOR)
+        )
 
 
 class TaskTree:
     """The tasks that one call has created, directly or through other tasks."""
 
-    __slots__ = ("_creators", "_is_forgotten", "failures")
+    __slots__ = ("_nodes", "failures")
 
     def __init__(self) -> None:
-        self._creators: dict[ref[AnyTask], AnyTask] = {}
-        """The keys are weak, so that a task's result is not kept alive."""
-        self._is_forgotten = False
+        self._nodes: WeakKeyDictionary[AnyTask, _Node] = WeakKeyDictionary()
         self.failures: list[Failure] = []
 
     def add(self, task: AnyTask) -> None:
         """Adds a task that has just been created."""
+        node = self._node(task)
         if creator := asyncio.current_task(task.get_loop()):
-            self._creators[ref(task)] = creator
-        if task.done():  # an eager task
+            node.creator = self._node(creator)
+        if node.uses_branch:  # an eager task has already begun
+            self.record_use(task, writes=node.has_written)
+        if task.done():
             self._ended(task)
         else:
             task.add_done_callback(self._ended)
 
-    def _ended(self, task: AnyTask) -> None:
-        # `task.exception()` would mark the exception as retrieved.
-        if not self._is_forgotten and (error := getattr(task, "_exception", None)) is not None:
-            creator = self._creators.get(ref(task))
-            creator = None if creator is None or creator.done() else creator
-            self.failures.append(Failure(task, error, error.__traceback__, creator))
+    def record_use(self, task: AnyTask, *, writes: bool = False) -> None:
+        """Records that `task` works in the branch. So do its ancestors, which have delegated that work."""
+        for node in self._node(task).lineage():
+            node.uses_branch = True
+            node.has_written |= writes
 
-    def ancestors(self, tasks: Iterable[AnyTask]) -> Iterator[AnyTask]:
-        """The creators of `tasks`, their creators, and so on."""
-        for task in tasks:
-            ancestor = task
-            while creator := self._creators.get(ref(ancestor)):
-                yield (ancestor := creator)
+    def running_ancestors(self, task: AnyTask) -> Iterator[AnyTask]:
+        """The creator of `task`, which has ended, that task's creator, and so on, if they are still running."""
+        for node in self._node(task).lineage():
+            if (ancestor := node.task()) is not None and not ancestor.done():
+                yield ancestor
 
     def forget(self) -> None:
         """Releases all tasks and exceptions, and ignores later failures."""
-        self._is_forgotten = True
-        self._creators.clear()
+        self._nodes.clear()
         self.failures.clear()
+
+    def _node(self, task: AnyTask) -> _Node:
+        if (node := self._nodes.get(task)) is None:
+            node = self._nodes[task] = _Node(ref(task))
+        return node
+
+    def _ended(self, task: AnyTask) -> None:
+        # `task.exception()` would mark the exception as retrieved.
+        error = getattr(task, "_exception", None)
+        if error is None or (node := self._nodes.get(task)) is None:
+            return
+        origins = [each for each in self.failures if each.error is error]  # `task` has awaited them
+        if node.uses_branch or origins:
+            creator = node.creator.task() if node.creator else None
+            self.failures.append(
+                Failure(
+                    task,
+                    error,
+                    error.__traceback__,
+                    creator=None if creator is None or creator.done() else ref(creator),
+                    has_written=node.has_written or any(each.has_written for each in origins),
+                )
+            )

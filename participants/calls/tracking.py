@@ -9,14 +9,17 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial, wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from .outcomes import Refuse
+from .outside_writes import is_write
 from .running import RunningCall, call_of, current_call, used_too_late
 
 _T = TypeVar("_T")
 _Statement = TypeVar("_Statement", bound=Callable[..., Coroutine[Any, Any, Any]])
 _Block = TypeVar("_Block", bound=Callable[..., AbstractAsyncContextManager[Any]])
+
+_QUERY_METHODS: Final = frozenset({"branch.fetch", "branch.fetchrow", "branch.fetchval", "branch.one"})
 
 
 def statement(method: _Statement) -> _Statement:
@@ -38,6 +41,8 @@ def statement(method: _Statement) -> _Statement:
             )
         call.busy = task
         call.tasks.add(task)
+        if task is not call.task:
+            call.tree.record_use(task, writes=not _is_query(name, arguments))
         try:
             return await method(call.branch, *arguments, **options)
         finally:
@@ -75,6 +80,10 @@ def statement(method: _Statement) -> _Statement:
             return method if branch is None else Bound(method, branch)
 
     return cast("_Statement", Descriptor())
+
+
+def _is_query(method_name: str, arguments: tuple[Any, ...]) -> bool:
+    return method_name in _QUERY_METHODS and bool(arguments) and not is_write(arguments[0])
 
 
 def block(method: _Block) -> _Block:

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
@@ -287,28 +288,42 @@ async def test_a_leftover_task_that_fails_after_its_subtask_has_written_is_refus
     assert await bench.balance("ann") == 100
 
 
-async def test_a_task_that_fails_unnoticed_while_the_operation_runs_is_refused(bench):
-    async def work(branch):
-        await asyncio.wait([asyncio.create_task(refuse_before_paying(branch))])
-
-    assert await run_as(bench, "operation", work) == "poor"
-
-
-@pytest.mark.parametrize("passes_it_on", [False, True])
-async def test_a_failed_task_that_may_have_needed_the_branch_raises_an_alarm(bench, caplog, passes_it_on):
-    async def notify(branch):
-        raise ConnectionError(branch.gid)
-
-    async def describe(branch):
-        raise ConnectionError(repr(branch))
+async def test_a_leftover_task_that_has_only_read_raises_an_alarm_if_it_fails(bench, caplog):
+    async def look_up(branch):
+        await branch.fetch("SELECT 1")
+        raise ConnectionError
 
     async def work(branch):
-        with_a_callback(describe if passes_it_on else notify, branch)
-        asyncio.create_task(pay_later(branch))  # noqa: RUF006
+        await branch.execute(PAY)
+        with_a_callback(look_up, branch)
 
     assert await run_as(bench, "operation", work) is None
     assert await bench.balance("ann") == 99
-    assert ("passed its branch to a task that failed with ConnectionError" in caplog.text) is passes_it_on
+    assert "left a task that failed with ConnectionError before it wrote anything" in caplog.text
+
+
+@pytest.mark.parametrize("ending", ["result", "exception"])
+async def test_a_task_is_released_as_soon_as_the_operation_drops_it(bench, ending):
+    class Resource: ...
+
+    resources = weakref.WeakSet()
+
+    async def use_a_resource():
+        resource = Resource()
+        resources.add(resource)
+        await asyncio.create_task(asyncio.sleep(0))
+        if ending == "exception":
+            raise ConnectionError
+        return resource
+
+    async def work(branch):
+        with suppress(ConnectionError):
+            await asyncio.create_task(use_a_resource())
+        await branch.execute(PAY)
+        if resources:
+            raise Refuse("retained")
+
+    assert await run_as(bench, "operation", work) is None
 
 
 async def test_the_callback_of_a_leftover_task_may_start_more_work(bench, monkeypatch):
