@@ -1,5 +1,6 @@
 """Django system checks for the setting `OUTLAST`, and for the databases of its services."""
 
+import sqlite3
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
@@ -13,6 +14,10 @@ from ..settings import SettingsError
 from .config import ServiceConfig, cluster_config, service_configs
 
 _FEWEST_NODES: Final = 3
+
+_WAL_RESET_FIXED_IN: Final = (3, 51, 3)
+_WAL_RESET_BACKPORTS: Final = {(3, 44): 6, (3, 50): 7}
+"""For each older series of SQLite that has received the fix, the first patch release with it."""
 
 
 def check_setting(**_options: Any) -> list[Any]:
@@ -92,15 +97,37 @@ def _row(connection: Any, query: str) -> Any:
 def check_deployment(**_options: Any) -> list[Any]:
     """The checks of `check --deploy`."""
     try:
-        nodes = cluster_config().nodes
+        nodes, configs = cluster_config().nodes, service_configs()
     except ImproperlyConfigured:
         return []  # `check_setting` reports it
-    if len(nodes) >= _FEWEST_NODES:
-        return []
-    return [
-        checks.Warning(
-            f"OUTLAST['NODES'] lists fewer than {_FEWEST_NODES} nodes",
-            hint="List all nodes of a replicated cluster, so that the project can start while one of them is down.",
-            id="outlast.W003",
+    found = []
+    if len(nodes) < _FEWEST_NODES:
+        found.append(
+            checks.Warning(
+                f"OUTLAST['NODES'] lists fewer than {_FEWEST_NODES} nodes",
+                hint="List all nodes of a replicated cluster, so that the project can start while one of them is down.",
+                id="outlast.W003",
+            )
         )
-    ]
+    # The participant brings its own SQLite, but views write through Python's, to a file that is now in WAL mode.
+    if _has_wal_reset_bug(sqlite3.sqlite_version_info):
+        found += [
+            checks.Warning(
+                f"Python's sqlite3 module uses SQLite {sqlite3.sqlite_version}, which can corrupt this service's"
+                " database in rare cases if Django writes to it while the service is running",
+                hint="Use a Python that has SQLite 3.51.3 or later, or move the database to PostgreSQL or MySQL."
+                " See https://sqlite.org/wal.html#walresetbug.",
+                obj=config.service.name,
+                id="outlast.W004",
+            )
+            for config in configs
+            if connections[config.service.using].vendor == "sqlite"
+        ]
+    return found
+
+
+def _has_wal_reset_bug(version: tuple[int, int, int]) -> bool:
+    major, minor, patch = version
+    if (major, minor) in _WAL_RESET_BACKPORTS:
+        return patch < _WAL_RESET_BACKPORTS[major, minor]
+    return version < _WAL_RESET_FIXED_IN

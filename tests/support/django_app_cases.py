@@ -1,6 +1,7 @@
 """Tests of `outlast.django` that run inside the example project, once for each kind of database."""
 
 import logging
+import sqlite3
 import time
 from contextlib import ExitStack, suppress
 
@@ -310,9 +311,31 @@ def test_a_wrong_setting_is_reported(settings, setting, code, text):
 
 
 @pytest.mark.django_db(databases=BOTH)
-def test_the_example_passes_all_checks_except_for_its_single_node():
+def test_the_example_passes_all_checks_except_for_its_single_node(monkeypatch):
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 51, 3))
     found = checks.run_checks(tags=["outlast"], databases=BOTH, include_deployment_checks=True)
     assert [each.id for each in found] == ["outlast.W003"]
+
+
+@pytest.mark.parametrize(
+    ("version", "has_bug"),
+    [
+        ((3, 40, 1), True),
+        ((3, 44, 5), True),
+        ((3, 44, 6), False),
+        ((3, 45, 9), True),
+        ((3, 50, 6), True),
+        ((3, 50, 7), False),
+        ((3, 51, 2), True),
+        ((3, 53, 0), False),
+    ],
+)
+def test_a_sqlite_with_the_wal_reset_bug_is_reported_for_its_services(monkeypatch, version, has_bug):
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", version)
+    found = checks.run_checks(tags=["outlast"], databases=[], include_deployment_checks=True)
+    aliases = {"seats": "default", "billing": "billing"}
+    affected = {name for name, alias in aliases.items() if has_bug and connections[alias].vendor == "sqlite"}
+    assert {each.obj for each in found if each.id == "outlast.W004"} == affected
 
 
 def test_the_options_of_a_service_override_those_of_the_project(settings):
