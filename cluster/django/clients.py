@@ -12,7 +12,7 @@ from django.db.transaction import TransactionManagementError
 
 from outlast.coordinator.client.sync import SyncClient
 from outlast.coordinator.client.sync_transaction import SyncTransaction
-from outlast.participants.calls.outside_writes import is_write
+from outlast.participants.calls.write_recognition import is_write
 from outlast.participants.django.config import ClusterConfig, cluster_config, service_configs, service_on
 
 _replacements: list[SyncClient] = []

@@ -1,26 +1,29 @@
 """Calls the functions that an application registers, and checks that their work happened inside their branch.
 
-    outcomes        `Refuse` and `Started`, with which a function reports something other than a result
-    call            runs one function to its end, on any database
-    batch_call      runs an event handler for each event of a batch
-    running         the state of the call in progress, which travels in a context variable
-    placement       decides whether a plain function runs in a thread or on the event loop
-    threaded        runs a plain function in a thread
-    plain_methods   does the same for the methods of a custom resource manager
-    thread_pool     a bounded pool of threads that may get stuck
-    bridge          runs a thread's statements in the task of its call
-    sync_branch     the base class of the branches that functions receive in a thread
-    tracking        sees the statements and blocks that a function starts on an async branch
-    dropped         reports coroutines that are dropped without being awaited
-    new_tasks       follows the coroutines that tasks take as arguments or return
-    patching        wraps methods of the standard library
-    references      finds the coroutines and tasks that hold a branch
-    task_tree       records which tasks of a call created which, and their failures
-    joining         waits for the tasks that a function has left running, and raises their exceptions
-    left_tasks      decides whether a task that is still running will use the branch
-    variable_loads  reads from bytecode what a function does with its variables
-    commit_hooks    runs callbacks after a function's transaction has committed
-    outside_writes  sees writes through Django and SQLAlchemy that bypass the branch
+    outcomes             `Refuse` and `Started`, with which a function reports something other than a result
+    call                 runs one function to its end, on any database
+    batch_call           runs an event handler for each event of a batch
+    running              the state of the call in progress, which travels in a context variable
+    placement            decides whether a plain function runs in a thread or on the event loop
+    threaded             runs a plain function in a thread
+    plain_methods        does the same for the methods of a custom resource manager
+    thread_pool          a bounded pool of threads that may get stuck
+    bridge               runs a thread's statements in the task of its call
+    sync_branch          the base class of the branches that functions receive in a thread
+    tracking             sees the statements and blocks that a function starts on an async branch
+    dropped              reports coroutines that are dropped without being awaited
+    new_tasks            follows the coroutines that tasks take as arguments or return
+    patching             wraps methods of the standard library
+    references           finds the coroutines and tasks that hold a branch
+    task_tree            records which tasks of a call created which, and their failures
+    joining              waits for the tasks that a function has left running, and raises their exceptions
+    left_tasks           decides whether a task that is still running will use the branch
+    variable_loads       reads from bytecode what a function does with its variables
+    rollbacks            notices when the rollback of a block undoes other code's work
+    write_history        records which blocks each write was made in
+    commit_hooks         runs callbacks after a function's transaction has committed
+    outside_writes       sees writes through Django and SQLAlchemy that bypass the branch
+    write_recognition    tells from the text of a statement whether it writes
 
 The same check for a missing `await` applies to an application-managed transaction:
 

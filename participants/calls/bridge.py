@@ -11,9 +11,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
-from .running import RunningCall, used_too_late
+from .running import RunningCall, current_call, used_too_late
+from .write_history import Blocks, entered_blocks
 
 _T = TypeVar("_T")
 
@@ -30,6 +32,8 @@ class Bridge:
         self._arrived = asyncio.Event()
         self._lock = threading.Lock()
         self._is_closed = False
+        self._blocks: dict[int | None, Blocks] = {}
+        """The blocks that each thread has entered. The key None stands for the function's own thread."""
 
     @property
     def on_loop(self) -> bool:
@@ -41,12 +45,13 @@ class Bridge:
         if self.on_loop:
             raise RuntimeError("a synchronous branch cannot be used on the event loop, which it would block forever")
         reply: Future[_T] = Future()
+        thread = None if current_call.get() is self.call else threading.get_ident()
         with self._lock:
             if self._is_closed:
                 reply.cancel()
             else:
                 self.is_used |= sends_sql
-                self._requests.append((reply, work))
+                self._requests.append((reply, partial(self._in_blocks_of, thread, work)))
                 self._wake()
         if reply.cancelled() or isinstance(reply.exception(), _Closed):
             raise used_too_late(self.call.branch, self.call)
@@ -77,6 +82,15 @@ class Bridge:
             for reply, _ in self._requests:
                 reply.set_exception(_Closed())
             self._requests.clear()
+
+    async def _in_blocks_of(self, thread: int | None, work: Callable[[], Awaitable[_T]]) -> _T:
+        """Awaits `work()` inside the blocks of the thread that has sent it, because one task serves all threads."""
+        # Other threads are assumed to work for the blocks that the function's own thread has entered.
+        entered_blocks.set(tuple(dict.fromkeys(self._blocks.get(None, ()) + self._blocks.get(thread, ()))))
+        try:
+            return await work()
+        finally:
+            self._blocks[thread] = entered_blocks.get()
 
     @staticmethod
     async def _answer(reply: Future[_T], work: Callable[[], Awaitable[_T]]) -> None:

@@ -3,7 +3,8 @@
     the function                                                  the call
     is a plain function, on an async branch                       runs it in a thread (see `placement`)
     returns a coroutine or another awaitable                      awaits it (on SQLite: is_async)
-    leaves a task that uses the branch                            waits for the task, and fails with its exception
+    leaves a task that uses the branch                            waits for the task
+    leaves a task that fails or is cancelled after a write        fails
     leaves a task that fails before it has written                fails, or raises an alarm (see `joining`)
     leaves a task that only reads the branch's identifiers        does not wait
     leaves a shared worker that has run its statements            waits until the worker is free
@@ -12,6 +13,7 @@
     does the same in a thread to which it has handed the branch   not_awaited
     never enters or never leaves a block                          not_entered
     runs two statements at once                                   concurrent_statements
+    rolls back a block, and with it the writes of other code      work_discarded
     is a generator function                                       is_generator
 
 A function that returns `Started` has handed its step to background work, which may read the branch's names and must not
@@ -40,7 +42,7 @@ from .references import (
 )
 from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
 from .threaded import NEEDS_THE_LOOP, ThreadedCall, no_thread
-from .tracking import not_entered, with_of
+from .tracking import with_of
 
 _CANCEL_WITHIN_S: Final = 1.0
 """How long a failed call waits for the statement that it cancels in another task."""
@@ -212,7 +214,13 @@ def _require_complete(call: RunningCall, value: object) -> None:
                 never_awaited(call, coroutine)
                 coroutine.close()
     for name in call.blocks.values():
-        not_entered(call, name)
+        call.fail(
+            "not_entered",
+            f"called {name}() without entering and leaving it: write `{with_of(call)} {name}():`. If the block is in a"
+            " generator, iterate to the end",
+        )
+    if call.history.discarded is not None:
+        call.fail("work_discarded", call.history.discarded)
     for session in (getattr(each, "sync_session", each) for each in call.lent):
         if not hasattr(session, "readded"):  # not a `BranchSession`, whose module needs SQLAlchemy
             continue

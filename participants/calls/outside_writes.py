@@ -11,7 +11,6 @@ once the operation has returned: such a thread may be a worker that serves other
 """
 
 import concurrent.futures
-import re
 import sys
 import threading
 from collections.abc import Callable
@@ -23,21 +22,7 @@ from weakref import WeakKeyDictionary
 
 from .patching import Method, wrap_method
 from .running import OutsideWrites, RunningCall, current_call
-
-_NOT_CODE: Final = re.compile(
-    r"""--[^\n]*|/\*.*?\*/|\bE'(?:[^'\\]|\\.)*'|'[^']*'|"[^"]*"|`[^`]*`|\$(\w*)\$.*?\$\1\$""", re.DOTALL | re.IGNORECASE
-)
-"""Comments, string literals and quoted names."""
-
-_WRITE: Final = re.compile(
-    r"""
-    (?:\A|;) (?>\s*+SET\s+STATEMENT\b[^;]*?\bFOR\b)? [\s(]*+
-    (?: (?:INSERT|UPDATE|DELETE|REPLACE|MERGE|TRUNCATE|CREATE|ALTER|DROP|RENAME|CALL|DO|LOAD\s+DATA)\b
-      | COPY\b(?!\s*\(\s*(?:SELECT|WITH)\b)[^;]*?\bFROM\b
-      | WITH\b[^;]*?[()]\s*+(?:INSERT|UPDATE|DELETE|REPLACE|MERGE)\b(?!\s*\()
-    )""",
-    re.IGNORECASE | re.VERBOSE,
-)
+from .write_recognition import is_write
 
 _DRIVER_METHODS: Final = frozenset({"copy", "copy_expert", "copy_from", "executescript"})
 """Methods that can write, and that Django's cursor passes on to the driver's."""
@@ -59,17 +44,6 @@ def watch_libraries() -> None:
         _watch_django()
     if "sqlalchemy" in sys.modules:
         _watch_sqlalchemy()
-
-
-def is_write(sql: object) -> bool:
-    """Whether a statement changes data or the schema. sql: text, bytes, or a statement that psycopg has composed."""
-    if isinstance(sql, bytes):
-        sql = sql.decode(errors="replace")
-    elif hasattr(sql, "as_string"):
-        # Rendering may need a connection. The keywords are in the parts that are plain SQL.
-        parts = re.findall(r"""\bSQL\((['"])(.*?)(?<!\\)\1\)""", repr(sql))
-        sql = " _ ".join(text.replace("\\n", "\n").replace("\\t", " ") for _, text in parts)
-    return _WRITE.search(_NOT_CODE.sub(" ", str(sql))) is not None
 
 
 def _watched_call() -> RunningCall | None:

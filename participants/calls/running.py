@@ -17,6 +17,7 @@ from typing import Any, Final
 from .new_tasks import FollowedTasks
 from .outcomes import Refuse
 from .task_tree import TaskTree
+from .write_history import WriteHistory
 
 _log = logging.getLogger(__name__)
 
@@ -50,6 +51,7 @@ class RunningCall:
         "elsewhere",
         "failed",
         "followed",
+        "history",
         "in_batch",
         "in_thread",
         "lent",
@@ -90,6 +92,7 @@ class RunningCall:
         self.task: asyncio.Task[Any] | None = None
         """The task that runs the function, on an async branch."""
         self.tree = TaskTree()
+        self.history = WriteHistory()
         self.busy: asyncio.Task[Any] | None = None
         """The task whose statement is running."""
         self.tasks: set[asyncio.Task[Any]] = set()

@@ -12,8 +12,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from .outcomes import Refuse
-from .outside_writes import is_write
+from .rollbacks import note_statement, note_write
 from .running import RunningCall, call_of, current_call, used_too_late
+from .write_recognition import may_write
 
 _T = TypeVar("_T")
 _Statement = TypeVar("_Statement", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -43,6 +44,7 @@ def statement(method: _Statement) -> _Statement:
         call.tasks.add(task)
         if task is not call.task:
             call.tree.record_use(task, writes=not _is_query(name, arguments))
+        _note(call, arguments)
         try:
             return await method(call.branch, *arguments, **options)
         finally:
@@ -53,6 +55,7 @@ def statement(method: _Statement) -> _Statement:
         try:
             if call.over:
                 raise used_too_late(call.branch, call)
+            _note(call, arguments)
             return await method(call.branch, *arguments, **options)
         finally:
             del call.elsewhere[key]
@@ -82,8 +85,17 @@ def statement(method: _Statement) -> _Statement:
     return cast("_Statement", Descriptor())
 
 
+def _note(call: RunningCall, arguments: tuple[Any, ...]) -> None:
+    if not call.history.position:
+        return
+    if arguments:
+        note_statement(call.branch, arguments[0])
+    else:  # the SQL is a keyword argument
+        note_write(call.branch)
+
+
 def _is_query(method_name: str, arguments: tuple[Any, ...]) -> bool:
-    return method_name in _QUERY_METHODS and bool(arguments) and not is_write(arguments[0])
+    return method_name in _QUERY_METHODS and bool(arguments) and not may_write(arguments[0])
 
 
 def block(method: _Block) -> _Block:

@@ -12,6 +12,7 @@ from outlast.coordinator.reading.json_text import json_of, nested_too_deeply
 from outlast.coordinator.reading.names import fault_of
 from outlast.coordinator.reading.references import MARK
 
+from ..calls.rollbacks import note_write
 from ..calls.running import used_too_late
 
 DELIVERED: Final = "outlast.delivered"
@@ -128,3 +129,4 @@ class Publishes:
         if self.ended:
             raise used_too_late(self)
         self.events.append(published(topic, key, data, after_s))
+        note_write(self)

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Final
 
+from ..calls.rollbacks import RollbackGuard
 from ..calls.running import used_too_late
 from ..calls.tracking import block, lend, statement
 from ..events.event import Publishes
@@ -86,7 +87,7 @@ class PostgresBranch(Publishes):
         if self._proxy is None:
             from .proxies import ConnectionProxy  # this module can be imported without the driver
 
-            self._proxy = ConnectionProxy(self._connection, self._savepoints)
+            self._proxy = ConnectionProxy(self, self._connection, self._savepoints)
         lend(self, self._proxy)
         return self._proxy
 
@@ -128,7 +129,7 @@ class PostgresBranch(Publishes):
     def transaction(self) -> AbstractAsyncContextManager[None]:
         """Sets a savepoint. If the block raises, its statements and events are rolled back; the branch continues."""
         self._unused = False
-        return SavepointBlock(self._savepoints)
+        return SavepointBlock(self._savepoints, RollbackGuard(self, "branch.transaction"))
 
     @statement
     async def prepare(self, query: str, *, name: str | None = None) -> Any:

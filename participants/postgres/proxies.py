@@ -6,21 +6,25 @@ from typing import Any, Final
 
 from asyncpg.connection import _ConnectionProxy
 
+from ..calls.rollbacks import note_statement, note_write
 from .savepoints import Savepoints, mentions_savepoints
 
 _RUN_SQL: Final = frozenset({"execute", "executemany", "fetch", "fetchmany", "fetchrow", "fetchval"})
+_COPY_IN: Final = frozenset({"copy_records_to_table", "copy_to_table"})
 
 
 class ConnectionProxy(_ConnectionProxy):  # type: ignore[misc]  # asyncpg has no type annotations
     """Behaves like `asyncpg.Connection`. The base class, which asyncpg's pool uses too, makes `isinstance` agree."""
 
-    __slots__ = ("__weakref__", "_savepoints", "_target")
+    __slots__ = ("__weakref__", "_branch", "_savepoints", "_target")
 
-    def __init__(self, connection: Any, savepoints: Savepoints) -> None:
-        self._target, self._savepoints = connection, savepoints
+    def __init__(self, branch: object, connection: Any, savepoints: Savepoints) -> None:
+        self._branch, self._target, self._savepoints = branch, connection, savepoints
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._target, name)
+        if name in _COPY_IN:
+            return partial(self._copy_in, found)
         if name not in _RUN_SQL:
             return found
         return partial(self._run, found)
@@ -31,7 +35,13 @@ class ConnectionProxy(_ConnectionProxy):  # type: ignore[misc]  # asyncpg has no
 
     def _run(self, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         query = arguments[0] if arguments else options.get("query", options.get("command", ""))
+        # The coroutine may run later in a task of its own, which has the same blocks around it.
+        note_statement(self._branch, query)
         return self._savepoints.run(query, method, *arguments, **options)
+
+    def _copy_in(self, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        note_write(self._branch)
+        return method(*arguments, **options)
 
 
 class _StatementProxy:

@@ -16,6 +16,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
+from ..calls.rollbacks import RollbackGuard
 from ..events.event import Published
 
 _T = TypeVar("_T")
@@ -115,14 +116,17 @@ class Savepoints:
 class SavepointBlock(AbstractAsyncContextManager[None]):
     """`branch.transaction()`. Not a generator, which would run its rollback when an abandoned thread drops it."""
 
-    def __init__(self, savepoints: Savepoints) -> None:
-        self._savepoints = savepoints
+    def __init__(self, savepoints: Savepoints, guard: RollbackGuard) -> None:
+        self._savepoints, self._guard = savepoints, guard
 
     async def __aenter__(self) -> None:
         self._savepoint = await self._savepoints.create()
+        self._position = self._guard.note_savepoint()
 
     async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        self._guard.leave(kind)
         if kind is not None:
+            self._guard.note_rollback(self._position)
             await self._savepoints.roll_back(self._savepoint)
             return
         try:

@@ -20,9 +20,9 @@ _lent: ContextVar["_Connection"] = ContextVar("lent")
 
 
 @contextmanager
-def session_on_sqlite(connection: Any, savepoints: Any) -> Iterator[Session]:
+def session_on_sqlite(branch: object, connection: Any, savepoints: Any) -> Iterator[Session]:
     """A session on the DB-API connection of a `SqliteBranch`, which has these savepoints."""
-    block = SessionBlock(_Savepoints(savepoints))
+    block = SessionBlock(branch, _Savepoints(savepoints))
     block.wait = run_now
     token = _lent.set(_Connection(connection, block))
     try:

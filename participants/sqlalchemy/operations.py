@@ -16,6 +16,8 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, c
 from sqlalchemy.pool import NullPool
 from sqlalchemy.util import greenlet_spawn
 
+from ..calls.rollbacks import RollbackGuard
+from ..calls.write_recognition import may_write
 from ..operations import Refuse
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
 from .session_block import NESTED, BranchSession, Savepoints, SessionBlock
@@ -68,10 +70,10 @@ async def session_on(connection: "AsyncpgConnection | AsyncmyConnection") -> Asy
         await block.begin()
         try:
             yield session
-            block.ending = True
+            block.leave(None)
             await session.commit()
         except BaseException as error:
-            block.ending = True
+            block.leave(type(error))
             connection.failed(error)
             await greenlet_spawn(cast("BranchSession", session.sync_session).abandon)
             await block.undo()
@@ -100,9 +102,9 @@ class AsyncpgConnection:
         self, branch: Any, connection: Any, savepoints: Savepoints, isolation_level: Callable[[], Awaitable[str]]
     ) -> None:
         self._branch, self._connection, self.isolation_level = branch, connection, isolation_level
-        self.block = SessionBlock(savepoints)
+        self.block = SessionBlock(branch, savepoints)
         self.commit, self.rollback = self.block.commit, self.block.rollback
-        self.executemany, self.is_closed = branch.executemany, connection.is_closed
+        self.is_closed = connection.is_closed
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._branch.connection, name)
@@ -115,13 +117,34 @@ class AsyncpgConnection:
         """Starts the session's transaction. Its savepoint is already set."""
         self.block.settled = False
 
+    async def executemany(self, query: str, rows: Sequence[Sequence[Any]]) -> None:
+        """Runs one statement for each of `rows`."""
+        self.block.guard.enter()
+        await self._branch.executemany(query, rows)
+
     async def prepare(
         self, query: str, *, name: str | None = None
-    ) -> "ColumnDecoder | CodecDecoder | _NestedStatement":
+    ) -> "ColumnDecoder | CodecDecoder | _NestedStatement | _WritingStatement":
         """Prepares a statement on the branch. SQLAlchemy sends every statement through this method."""
         if (nested := NESTED.fullmatch(query)) is not None:
             return _NestedStatement(self.block, nested[1], nested[2])
-        return await decoding_json(self._connection, partial(self._branch.prepare, query, name=name))
+        self.block.guard.enter()
+        prepared = await decoding_json(self._connection, partial(self._branch.prepare, query, name=name))
+        return _WritingStatement(prepared, self.block.guard) if may_write(query) else prepared
+
+
+class _WritingStatement:
+    """Reports each run of a statement that may write. SQLAlchemy caches it, so the branch only sees the first."""
+
+    def __init__(self, prepared: ColumnDecoder | CodecDecoder, guard: RollbackGuard) -> None:
+        self._prepared, self._guard = prepared, guard
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._prepared, name)
+
+    async def fetch(self, *arguments: Any) -> Any:
+        self._guard.note_write()
+        return await self._prepared.fetch(*arguments)
 
 
 class _NestedStatement:
@@ -173,7 +196,7 @@ class AsyncmyConnection:
         self.branch, self.runs = branch, runs
         self.url = f"{branch.flavor.name.lower()}+asyncmy://"
         self.cursor = partial(_Cursor, self)
-        self.block = SessionBlock(_MariaDbSavepoints(branch))
+        self.block = SessionBlock(branch, _MariaDbSavepoints(branch))
         self.commit, self.rollback = self.block.commit, self.block.rollback
 
     async def isolation_level(self) -> str:
@@ -185,8 +208,9 @@ class AsyncmyConnection:
         return "utf8mb4"
 
     def failed(self, error: BaseException) -> None:
-        """Records the error, so that the branch is refused."""
-        self.branch.failure = self.branch.failure or error
+        """Records the error, so that the branch is refused. A closed generator only matters if it loses writes."""
+        if not isinstance(error, GeneratorExit):
+            self.branch.failure = self.branch.failure or error
 
 
 class _Cursor:

@@ -14,6 +14,7 @@ from sqlalchemy import event, inspect
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.util import await_only
 
+from ..calls.rollbacks import RollbackGuard
 from .readded import ReaddedObjects
 
 NESTED: Final = re.compile(r"((?:RELEASE |ROLLBACK TO )?SAVEPOINT) (sa_savepoint_\d+)")
@@ -40,11 +41,35 @@ class Savepoints(Protocol):
         ...
 
 
+class _GuardedSavepoints:
+    """Reports the savepoints of a block, and the rollbacks to them, to the block's guard."""
+
+    def __init__(self, savepoints: Savepoints, guard: RollbackGuard) -> None:
+        self._savepoints, self._guard = savepoints, guard
+
+    async def create(self) -> tuple[Any, int]:
+        return await self._savepoints.create(), self._guard.note_savepoint()
+
+    async def release(self, guarded: tuple[Any, int]) -> None:
+        savepoint, _ = guarded
+        await self._savepoints.release(savepoint)
+
+    async def roll_back(self, guarded: tuple[Any, int]) -> None:
+        savepoint, position = guarded
+        self._guard.note_rollback(position)
+        await self._savepoints.roll_back(savepoint)
+
+    def forget(self, guarded: tuple[Any, int]) -> None:
+        savepoint, _ = guarded
+        self._savepoints.forget(savepoint)
+
+
 class SessionBlock:
     """The savepoints of one block. Before `begin` and after its end, commits and rollbacks do nothing."""
 
-    def __init__(self, savepoints: Savepoints) -> None:
-        self._savepoints = savepoints
+    def __init__(self, branch: object, savepoints: Savepoints) -> None:
+        self.guard = RollbackGuard(branch, "branch.session")
+        self._savepoints = _GuardedSavepoints(savepoints, self.guard)
         self._start: Any = None
         """At the beginning of the block, or at the session's last commit or rollback."""
         self._explicit: Any = None
@@ -62,6 +87,11 @@ class SessionBlock:
         self.wait: Callable[[Coroutine[Any, Any, Any]], Any] = await_only
         """Runs one of these coroutines for the session, whose code is synchronous."""
         self.is_closed = False
+
+    def leave(self, kind: type[BaseException] | None) -> None:
+        """Call this when the block's body has ended, before the last commit or rollback. kind: of the exception."""
+        self.ending = True
+        self.guard.leave(kind)
 
     def close(self) -> None:
         """Ends the block without a statement. Its savepoints, if any are left, end with the branch."""
@@ -163,6 +193,8 @@ class BranchSession(Session):
         Inserted objects become new again, and changed attributes expire. Unlike after a plain rollback, the other
         attributes stay loaded: the session is about to close, and the exception's handler may want to read them.
         """
+        if self.new or self.dirty or self.deleted:
+            self.block.guard.note_write()  # the rollback discards these changes too
         self.note_changes()
         for state, names in list(self._changed_attributes.items()):
             if state.persistent and state.session is self and state not in self._inserted:

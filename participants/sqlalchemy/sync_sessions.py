@@ -54,10 +54,10 @@ def session_in(block: SessionBlock, bind: Connection, failed: Callable[[BaseExce
     block.wait(block.begin())
     try:
         yield session
-        block.ending = True
+        block.leave(None)
         session.commit()
     except BaseException as error:
-        block.ending = True
+        block.leave(type(error))
         failed(error)
         session.abandon()
         block.wait(block.undo())

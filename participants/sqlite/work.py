@@ -24,6 +24,7 @@ from outlast.coordinator.protocol.messages import Done, Prepare, Prepared, ReadO
 
 from ..blockers import LOCKED
 from ..calls.commit_hooks import Collector, after_commit, after_decision
+from ..calls.rollbacks import RollbackGuard, note_statement
 from ..calls.running import used_too_late
 from ..calls.tracking import tracked
 from ..events.event import Delay, Key, published
@@ -200,6 +201,8 @@ class SqliteBranch:
         if ";" in sql.rstrip("; \n"):
             self._several.append(cursor)
         self.statement = sql, parameters
+        if self._savepoints is not None:
+            note_statement(self, sql)
         try:
             cursor.execute(sql, parameters, prepare_flags=_OPERATIONS_OWN)
         except apsw.ConstraintError as error:
@@ -237,11 +240,16 @@ class SqliteBranch:
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         name = self.savepoints.create()
+        guard = RollbackGuard(self, "branch.transaction")
+        position = guard.note_savepoint()
         try:
             yield
-        except BaseException:
+        except BaseException as error:
+            guard.leave(type(error))
+            guard.note_rollback(position)
             self.savepoints.roll_back(name)
             raise
+        guard.leave(None)
         self.savepoints.release(name)
 
     def session(self) -> "AbstractContextManager[Session]":
@@ -249,7 +257,7 @@ class SqliteBranch:
         from ..sqlalchemy.on_sqlite import session_on_sqlite
         from .dbapi import Connection
 
-        return tracked(self, "branch.session", session_on_sqlite(Connection(self), self.savepoints))
+        return tracked(self, "branch.session", session_on_sqlite(self, Connection(self), self.savepoints))
 
     @property
     def savepoints(self) -> Savepoints:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from outlast.participants.calls.outside_writes import is_write
+from outlast.participants.calls.write_recognition import is_write, may_write
 
 
 @pytest.mark.parametrize(
@@ -36,3 +36,21 @@ def test_a_write_is_recognized(sql):
 )
 def test_a_read_is_not_a_write(sql):
     assert not is_write(sql)
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("UPDATE t SET a = 1", True),
+        ("SELECT a FROM t FOR NO KEY UPDATE", True),
+        ("select bank.transfer($1, 'from')", True),
+        ("SELECT * FROM transfer($1)", True),
+        ("SELECT count(*)\nFROM t", False),
+        ("SELECT * FROM t WHERE a IN (1, 2)", False),
+        ("SELECT * FROM generate_series(1, 5)", False),
+        ("SELECT now()", False),
+        ("SELECT 'FOR UPDATE'", False),
+    ],
+)
+def test_locks_and_stored_functions_may_write(sql, expected):
+    assert may_write(sql) == expected

@@ -1,0 +1,48 @@
+"""Tells from the text of a statement whether it writes."""
+
+import re
+from typing import Final
+
+_NOT_CODE: Final = re.compile(
+    r"""--[^\n]*|/\*.*?\*/|\bE'(?:[^'\\]|\\.)*'|'[^']*'|"[^"]*"|`[^`]*`|\$(\w*)\$.*?\$\1\$""", re.DOTALL | re.IGNORECASE
+)
+"""Comments, string literals and quoted names."""
+
+_WRITE: Final = re.compile(
+    r"""
+    (?:\A|;) (?>\s*+SET\s+STATEMENT\b[^;]*?\bFOR\b)? [\s(]*+
+    (?: (?:INSERT|UPDATE|DELETE|REPLACE|MERGE|TRUNCATE|CREATE|ALTER|DROP|RENAME|CALL|DO|LOAD\s+DATA)\b
+      | COPY\b(?!\s*\(\s*(?:SELECT|WITH)\b)[^;]*?\bFROM\b
+      | WITH\b[^;]*?[()]\s*+(?:INSERT|UPDATE|DELETE|REPLACE|MERGE)\b(?!\s*\()
+    )""",
+    re.IGNORECASE | re.VERBOSE,
+)
+
+_LOCKS_ROWS: Final = re.compile(r"\bFOR\s+(?:NO\s+KEY\s+)?UPDATE\b", re.IGNORECASE)
+
+_CALLS_FUNCTION: Final = re.compile(
+    r"""
+    \s*SELECT\s+ (?: \*\s+FROM\s+ | (?!.*\bFROM\b) )
+    (?!(?:array|cast|coalesce|current_setting|generate_series|now|pg_sleep|unnest|version)\b) [\w.]+\s*\(""",
+    re.IGNORECASE | re.VERBOSE | re.DOTALL,
+)
+"""The usual ways to call a stored function: `SELECT transfer(...)` and `SELECT * FROM transfer(...)`."""
+
+
+def is_write(sql: object) -> bool:
+    """Whether a statement changes data or the schema. sql: text, bytes, or a statement that psycopg has composed."""
+    if isinstance(sql, bytes):
+        sql = sql.decode(errors="replace")
+    elif hasattr(sql, "as_string"):
+        # Rendering may need a connection. The keywords are in the parts that are plain SQL.
+        parts = re.findall(r"""\bSQL\((['"])(.*?)(?<!\\)\1\)""", repr(sql))
+        sql = " _ ".join(text.replace("\\n", "\n").replace("\\t", " ") for _, text in parts)
+    return _WRITE.search(_NOT_CODE.sub(" ", str(sql))) is not None
+
+
+def may_write(sql: object) -> bool:
+    """Whether a statement writes, locks rows in order to write them, or calls a function that may do either."""
+    if is_write(sql):
+        return True
+    code = _NOT_CODE.sub(" ", str(sql))
+    return _LOCKS_ROWS.search(code) is not None or _CALLS_FUNCTION.match(code) is not None
