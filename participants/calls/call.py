@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple
 
 from .joining import wait_for_tasks
 from .new_tasks import is_unstarted
-from .outcomes import Refuse, Started
+from .outcomes import Refuse, Started, ungrouped
 from .outside_writes import watch_libraries
 from .placement import Placement
 from .references import (
@@ -121,7 +121,10 @@ class Call(NamedTuple):
                 value = self.function(call.branch)
             else:
                 value = await self._in_thread(call, self.placement, deadline_s)
-                if call.in_thread and not inspect.isawaitable(value):  # a thread leaves no tasks behind
+                if call.in_thread and not inspect.isawaitable(value):
+                    if call.tree.has_tasks:  # a helper that was called with `branch.run` has created them
+                        call.tasks.discard(call.task)
+                        await wait_for_tasks(call, value, deadline_s)
                     _require_complete(call, value)
                     return value
                 call.in_thread = False
@@ -167,6 +170,7 @@ class Call(NamedTuple):
 
 def _driver_error(error: BaseException) -> BaseException:
     """Unwraps a driver's error that SQLAlchemy or a DB-API layer has wrapped, because the managers map only those."""
+    error = ungrouped(error)
     while type(error).__module__.startswith(("sqlalchemy.", "sqlite3")) and error.__cause__ is not None:
         error = error.__cause__
     return error

@@ -8,6 +8,7 @@ from .new_tasks import coroutines_of
 from .outcomes import Refuse, Started
 from .references import close_cancelled, tasks_of
 from .running import RunningCall
+from .sync_branch import SyncBranch
 from .task_tree import AnyTask, Failure, has_unretrieved_error
 
 _POSSIBLE_USE_WITHIN_S: Final = 1.0
@@ -22,24 +23,57 @@ _SETTLE_TURNS: Final = 5
 
 async def wait_for_tasks(call: RunningCall, value: object, deadline_s: float) -> None:
     """Waits for the tasks that the function, which has just returned `value`, has left working on its branch."""
-    ended_earlier = {task for task in call.tasks if task.done()} | {each.task for each in call.tree.failures}
+    ended_earlier = ended_tasks(call)
+    cancelled_earlier = cancelled_tasks(call)
     users = await _wait(call, value, deadline_s, ended_earlier)
     if call.mistake is not None:
         return
+    raise_failures(call, ended_earlier)
+    for task in filter(has_unretrieved_error, users):  # the tree lacks tasks that were made with `asyncio.Task(...)`
+        task.result()
+    require_not_cancelled(call, users - ended_earlier - cancelled_earlier)
+
+
+def ended_tasks(call: RunningCall) -> set[AnyTask]:
+    """The tasks of `call` that have worked in its branch, and have ended by now."""
+    return {task for task in call.tasks if task.done()} | {each.task for each in call.tree.failures}
+
+
+def cancelled_tasks(call: RunningCall) -> set[AnyTask]:
+    """The unfinished tasks of `call` that have been asked to stop."""
+    return {task for task in tasks_of(call) if task.cancelling()}
+
+
+def require_not_cancelled(call: RunningCall, left_running: set[AnyTask]) -> None:
+    """Fails `call` if one of the tasks that its function has left running was cancelled halfway through its work."""
+    for task in left_running:
+        # A task that another leftover task has created is that one's to cancel, as on a timeout.
+        if task.cancelled() and call.tree.is_writer_of(call.task, task):
+            call.fail(
+                "not_awaited",
+                f"left a task that wrote to its branch and was then cancelled ({_name_of(task)}): await the task",
+            )
+
+
+def raise_failures(call: RunningCall, ended_earlier: set[AnyTask]) -> None:
+    """Raises the exception of a task whose failure nothing has handled. ended_earlier: before the function did."""
     for failure in call.tree.failures:
         if has_unretrieved_error(failure.task):
             failure.task.result()
         if not _is_orphaned(failure, ended_earlier):
             continue
-        # Statements on a session or on the driver's connection are not seen, so they may have been writes.
-        if failure.has_written or call.lent or isinstance(failure.error, Refuse):
+        if failure.has_written or _may_have_unseen_writes(call) or isinstance(failure.error, Refuse):
             failure.task.result()
         call.alarm(
             f"left a task that failed with {type(failure.error).__name__} before it wrote anything. The branch was not"
-            " refused, so any writes that the task should have made are missing: await the task"
+            " refused, so any writes that the task should have made are missing: await the task",
+            is_loss=True,
         )
-    for task in filter(has_unretrieved_error, users):  # the tree lacks tasks that were made with `asyncio.Task(...)`
-        task.result()
+
+
+def _may_have_unseen_writes(call: RunningCall) -> bool:
+    """Whether the function has used a session or the driver's connection, whose statements belong to no known task."""
+    return any(not isinstance(each, SyncBranch) for each in call.lent)
 
 
 async def _wait(call: RunningCall, value: object, deadline_s: float, ended_earlier: set[AnyTask]) -> set[AnyTask]:
@@ -62,7 +96,7 @@ async def _wait(call: RunningCall, value: object, deadline_s: float, ended_earli
             if await _join(call, joined):
                 give_up_s = _give_up_s(deadline_s)
             call.tasks -= joined
-            await _settle()
+            await settle()
             continue
         # The creator of a failed task may still handle the exception or pass it on, as a task group does.
         failed = {each.task for each in call.tree.failures} - ended_earlier
@@ -71,7 +105,7 @@ async def _wait(call: RunningCall, value: object, deadline_s: float, ended_earli
         if not possible or now_s() >= give_up_s:
             break
         await asyncio.wait(possible, timeout=give_up_s - now_s())
-        await _settle()
+        await settle()
     return users
 
 
@@ -94,7 +128,7 @@ async def _join(call: RunningCall, tasks: set[AnyTask]) -> bool:
             has_waited = True
             await asyncio.wait(working, timeout=_WORKER_POLL_S)
     except asyncio.CancelledError:
-        names = sorted(getattr(task.get_coro(), "__qualname__", "?") for task in working if not task.done())
+        names = sorted(_name_of(task) for task in working if not task.done())
         call.fail(
             "not_awaited",
             f"left a task that uses its branch and did not end in time ({', '.join(names)}): await the task, or give"
@@ -104,7 +138,11 @@ async def _join(call: RunningCall, tasks: set[AnyTask]) -> bool:
     return has_waited
 
 
-async def _settle() -> None:
+def _name_of(task: AnyTask) -> str:
+    return getattr(task.get_coro(), "__qualname__", "?")
+
+
+async def settle() -> None:
     """Lets the callbacks of tasks that have just ended run. They may handle an exception, or start more work."""
     for _ in range(_SETTLE_TURNS):
         await asyncio.sleep(0)

@@ -21,6 +21,14 @@ class Refuse(Exception):
         self.retryable = retryable
 
 
+def ungrouped(error: BaseException) -> BaseException:
+    """The exception that a task group has wrapped, if it is the only one, or the first of several refusals."""
+    if not isinstance(error, ExceptionGroup):
+        return error
+    errors = [ungrouped(each) for each in error.exceptions]
+    return errors[0] if len(errors) == 1 or all(isinstance(each, Refuse) for each in errors) else error
+
+
 @dataclass(frozen=True, slots=True)
 class Started:
     """Returned by an operation that has only started a saga step. Its completion is reported to the coordinator later.

@@ -106,8 +106,11 @@ class RunningCall:
             _log.error("%s fails: %s", _named(self.branch), refusal.reason)
         return refusal
 
-    def alarm(self, what: str) -> None:
-        """Raises an alarm about a mistake that does not fail the call. what: continues the function's name."""
+    def alarm(self, what: str, *, is_loss: bool = False) -> None:
+        """Raises an alarm about a mistake that does not fail the call. what: continues the function's name.
+
+        is_loss: work may be missing from this branch, so the log names it even if the alarm is a repeat.
+        """
         for recording in list(_recordings.values()):
             if f"{self.name} {what}" not in recording:
                 recording.append(f"{self.name} {what}")
@@ -115,6 +118,8 @@ class RunningCall:
         if last_s is None or now_s - last_s >= ALARM_EVERY_S:
             _alarmed_s[self.name, what] = now_s
             _log.error("ALARM: in %s, %s %s", _named(self.branch), self.name, what)
+        elif is_loss:
+            _log.warning("%s may be missing work too: see the last alarm about %s", _named(self.branch), self.name)
 
 
 current_call: Final[ContextVar[RunningCall | None]] = ContextVar("outlast_call", default=None)
@@ -164,7 +169,10 @@ def used_too_late(branch: object, owner: RunningCall | None = None) -> RuntimeEr
         call.fail("branch_ended", f"used the branch of an earlier operation: {advice}")
     elif call is None or not call.failed:
         origin = call or RunningCall("an operation", branch, OutsideWrites.ALARMED)
-        origin.alarm(f"left work behind that used the branch too late, and that statement or event is lost: {advice}")
+        origin.alarm(
+            f"left work behind that used the branch too late, and that statement or event is lost: {advice}",
+            is_loss=True,
+        )
     return RuntimeError(f"the operation is over: {advice}")
 
 

@@ -66,14 +66,16 @@ class Failure(NamedTuple):
 class TaskTree:
     """The tasks that one call has created, directly or through other tasks."""
 
-    __slots__ = ("_nodes", "failures")
+    __slots__ = ("_nodes", "failures", "has_tasks")
 
     def __init__(self) -> None:
         self._nodes: WeakKeyDictionary[AnyTask, _Node] = WeakKeyDictionary()
         self.failures: list[Failure] = []
+        self.has_tasks = False
 
     def add(self, task: AnyTask) -> None:
         """Adds a task that has just been created."""
+        self.has_tasks = True
         node = self._node(task)
         if creator := asyncio.current_task(task.get_loop()):
             node.creator = self._node(creator)
@@ -89,6 +91,11 @@ class TaskTree:
         for node in self._node(task).lineage():
             node.uses_branch = True
             node.has_written |= writes
+
+    def is_writer_of(self, creator: AnyTask | None, task: AnyTask) -> bool:
+        """Whether `creator` has created `task`, and `task` or one of its descendants has written."""
+        node = self._node(task)
+        return node.has_written and node.creator is not None and node.creator.task() is creator
 
     def running_ancestors(self, task: AnyTask) -> Iterator[AnyTask]:
         """The creator of `task`, which has ended, that task's creator, and so on, if they are still running."""

@@ -10,14 +10,18 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from asgiref.sync import SyncToAsync
 
+from ..calls.joining import cancelled_tasks, ended_tasks, raise_failures, require_not_cancelled, settle
 from ..calls.outcomes import Started
 from ..calls.references import tasks_of
 from ..calls.running import current_call
+from ..calls.task_tree import AnyTask, has_unretrieved_error
 from ..calls.thread_pool import ThreadPool
+from ..calls.write_recognition import may_write
 
 _T = TypeVar("_T")
 
@@ -29,28 +33,53 @@ class QueryThread(ThreadPool):
 
     def __init__(self, alias: str) -> None:
         super().__init__(f"outlast-django-{alias}", 1, idle_within_s=None)
-        self._users: set[asyncio.Task[Any] | None] = set()
+        self._call = current_call.get()
+        self._users: set[AnyTask] = set()
+        self._served: AnyTask | None = None
+        """The task whose job is running."""
 
     def submit(self, function: Callable[..., _T], /, *arguments: Any, **options: Any) -> Future[_T]:
         """Queues a job, and notes the task that it comes from."""
+        task = None
         with suppress(RuntimeError):  # there is no running loop when an abandoned call is garbage-collected
-            self._users.add(asyncio.current_task())
-        return super().submit(function, *arguments, **options)
+            task = asyncio.current_task()
+        if task is not None and self._call is not None and task is not self._call.task:
+            self._users.add(task)
+        else:
+            task = None
+        return super().submit(self._serve, task, partial(function, *arguments, **options))
+
+    def note_statement(self, sql: str) -> None:
+        """Attributes a statement to the task whose job is running. Call it on the event loop, while the job waits."""
+        if self._call is not None and self._served is not None:
+            self._call.tree.record_use(self._served, writes=may_write(sql))
 
     async def completed(self, value: object) -> Any:
         """Awaits what a function has returned, and its tasks that have used this thread. Raises their exceptions."""
         value = await _with_queries(value)
-        if isinstance(value, Started):  # the remaining tasks are the step's background work
+        # After `Started`, the remaining tasks are the step's background work.
+        if isinstance(value, Started) or (call := self._call) is None:
             return value
+        ended_earlier = ended_tasks(call) | {task for task in self._users if task.done()}
+        cancelled_earlier = cancelled_tasks(call)
         await asyncio.sleep(0)  # lets a new task reach its first query
-        while tasks := {task for task in self._users if task is not None and task is not asyncio.current_task()}:
+        joined: set[AnyTask] = set()
+        while tasks := self._users - joined:
             await asyncio.wait(tasks)
-            self._users -= tasks
-            for task in tasks:
-                # asyncio has no public way to ask whether the function has retrieved, and so handled, the exception.
-                if getattr(task, "_log_traceback", False):
-                    task.result()
+            joined |= tasks
+            await settle()
+        raise_failures(call, ended_earlier)
+        for task in filter(has_unretrieved_error, joined):
+            task.result()
+        require_not_cancelled(call, joined - ended_earlier - cancelled_earlier)
         return value
+
+    def _serve(self, task: AnyTask | None, job: Callable[[], _T]) -> _T:
+        self._served = task
+        try:
+            return job()
+        finally:
+            self._served = None
 
 
 async def completed_on_own_loop(value: Awaitable[Any]) -> Any:

@@ -19,6 +19,7 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext, async_to_sync, isc
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from ..calls.dropped import on_dropped_coroutine
+from ..calls.outcomes import ungrouped
 from ..calls.placement import in_thread
 from ..calls.sync_branch import SyncBranch
 from ..events.event import Publishes
@@ -100,7 +101,7 @@ def _run(loan: Loan, call: Callable[[], Any]) -> Any:
                 value = async_to_sync(completed_on_own_loop)(value)
         loan.finish()
     except Exception as error:  # noqa: BLE001  # it is raised again
-        raise loan.native(error)  # noqa: B904  # it has a cause of its own
+        raise loan.native(ungrouped(error))  # noqa: B904  # it has a cause of its own
     finally:
         loan.end()
     return value
@@ -108,11 +109,11 @@ def _run(loan: Loan, call: Callable[[], Any]) -> Any:
 
 async def _run_async(alias: str, branch: object, call: Callable[[], Any]) -> Any:
     """Runs an async function on the participant's event loop, with a thread of its own for `sync_to_async`."""
-    bridge = AsyncBridge(branch)
+    thread: Any = QueryThread(alias)
+    bridge = AsyncBridge(branch, thread.note_statement)
     loan = Loan(alias, branch, branch, bridge)
     # `async with ThreadSensitiveContext()` would reuse an inherited context, and wait for its thread past the deadline.
     context = ThreadSensitiveContext()
-    thread: Any = QueryThread(alias)
     SyncToAsync.context_to_thread_executor[context] = thread
     token = SyncToAsync.thread_sensitive_context.set(context)
     try:
@@ -123,7 +124,7 @@ async def _run_async(alias: str, branch: object, call: Callable[[], Any]) -> Any
     except BaseException as error:  # noqa: BLE001  # it is raised again
         for task in query_tasks():
             task.cancel()
-        raise loan.native(error)  # noqa: B904  # it has a cause of its own
+        raise loan.native(ungrouped(error))  # noqa: B904  # it has a cause of its own
     finally:
         bridge.close()
         SyncToAsync.thread_sensitive_context.reset(token)

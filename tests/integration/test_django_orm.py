@@ -544,6 +544,45 @@ async def test_a_task_that_uses_the_orm_is_in_the_branch_or_refused(box, caplog)
         assert (box.orders(), alarms(caplog)) == (["first", "second"], [])
 
 
+@on("postgres", "mariadb")
+@pytest.mark.parametrize("ending", ["fails", "is cancelled", "is handled"])
+async def test_half_of_a_leftover_tasks_writes_are_not_committed(box, ending):
+    has_written, resume = asyncio.Event(), asyncio.Event()
+
+    async def sell():
+        await box.tickets.acreate(show_id=1, order="first")
+        has_written.set()
+        await resume.wait()
+        raise Refuse("sold_out")
+
+    async def book(branch) -> None:
+        task = asyncio.create_task(sell())
+        task.add_done_callback(lambda task: task.cancelled() or task.exception())
+        await has_written.wait()
+        asyncio.get_running_loop().call_soon(task.cancel if ending == "is cancelled" else resume.set)
+        if ending == "is handled":
+            await asyncio.wait([task])
+
+    answer = await box.step(book)
+    assert (getattr(answer, "reason", "").partition(":")[0], box.orders()) == {
+        "fails": ("sold_out", []),
+        "is cancelled": ("not_awaited", []),
+        "is handled": ("", ["first"]),
+    }[ending]
+
+
+@on("postgres", "sqlite")
+async def test_a_refusal_in_a_task_group_keeps_its_reason(box):
+    async def check():
+        raise Refuse("sold_out")
+
+    async def book(branch) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(check())
+
+    assert (await box.step(book)).reason == "sold_out"
+
+
 @on("postgres", "sqlite")
 async def test_cancelled_tasks_and_unfinished_iterations_are_not_mistakes(box):
     async def book(branch) -> None:

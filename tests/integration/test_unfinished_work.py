@@ -182,11 +182,8 @@ async def passes_the_branch_on(branch):
 
 
 async def in_a_task_group(function, branch):
-    try:
-        async with asyncio.TaskGroup() as group:
-            group.create_task(function(branch))
-    except* Refuse as errors:
-        raise errors.exceptions[0] from None
+    async with asyncio.TaskGroup() as group:
+        group.create_task(function(branch))
 
 
 def with_a_callback(function, branch):
@@ -257,6 +254,80 @@ async def test_a_leftover_task_may_refuse_before_its_first_statement(bench, star
         BACKGROUND[start](refuse_before_paying, branch)
 
     assert await run_as(bench, "operation", work) == "poor"
+
+
+@pytest.mark.parametrize(
+    ("errors", "code"),
+    [
+        ([Refuse("poor")], "poor"),
+        ([Refuse("poor"), Refuse("closed")], "poor"),
+        ([Refuse("poor"), KeyError()], "operation_failed"),
+    ],
+)
+async def test_a_refusal_in_a_task_group_keeps_its_reason(bench, errors, code):
+    async def fail(error):
+        raise error
+
+    async def work(branch):
+        await branch.execute(PAY)
+        async with asyncio.TaskGroup() as group:
+            for error in errors:
+                group.create_task(fail(error))
+
+    assert (await run_as(bench, "operation", work)).partition(":")[0] == code
+    assert await bench.balance("ann") == 100
+
+
+@pytest.mark.parametrize(("function", "reason", "balance"), [(pay_later, None, 99), (pay_and_refuse, "poor", 100)])
+async def test_the_tasks_of_a_plain_functions_helper_are_awaited_too(bench, function, reason, balance):
+    async def helper(branch):
+        asyncio.create_task(function(branch))  # noqa: RUF006
+
+    def work(branch):
+        branch.run(helper)
+
+    assert (await run_as(bench, "operation", work), await bench.balance("ann")) == (reason, balance)
+
+
+@pytest.mark.parametrize(("by_itself", "code", "balance"), [(True, None, 99), (False, "not_awaited", 100)])
+async def test_only_the_operation_may_cancel_its_task_halfway(bench, by_itself, code, balance):
+    paid = asyncio.Event()
+
+    async def pay_and_hang(branch):
+        await branch.execute(PAY)
+        paid.set()
+        await asyncio.Event().wait()
+
+    async def work(branch):
+        task = asyncio.create_task(pay_and_hang(branch))
+        await paid.wait()
+        if by_itself:
+            task.cancel()
+        else:
+            asyncio.get_running_loop().call_soon(task.cancel, context=Context())
+
+    reason = await run_as(bench, "operation", work)
+    assert (reason and reason.partition(":")[0], await bench.balance("ann")) == (code, balance)
+
+
+async def test_the_log_names_every_branch_that_may_have_lost_work(bench, caplog):
+    gids = []
+
+    async def look_up(branch):
+        await branch.fetch("SELECT 1")
+        raise ConnectionError
+
+    async def work(branch):
+        gids.append(branch.gid)
+        with_a_callback(look_up, branch)
+
+    for _ in range(2):
+        assert await run_as(bench, "operation", work) is None
+    lines = [line for line in caplog.messages if "missing" in line]
+    assert [("ALARM" in line, gid in line) for gid, line in zip(gids, lines, strict=True)] == [
+        (True, True),
+        (False, True),
+    ]
 
 
 async def test_a_leftover_task_that_times_out_halfway_is_refused(bench):
