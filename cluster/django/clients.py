@@ -114,3 +114,13 @@ def atomic(*aliases: str, **options: Any) -> Iterator[SyncTransaction]:
         for alias, config in configs.items():
             branches.enter_context(transaction.enlist(config.service.name, connections[alias], schema=config.schema))
         yield transaction
+        for alias in configs:
+            _leave_assumed_role(connections[alias])
+
+
+def _leave_assumed_role(connection: Any) -> None:
+    """Switches to the service's role, because only the role that prepares a transaction can finish it."""
+    if connection.vendor == "postgresql" and connection.settings_dict["OPTIONS"].get("assume_role"):
+        with connection.cursor() as cursor:
+            cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")  # deferred triggers still need the assumed role
+            cursor.execute("SET LOCAL role TO DEFAULT")

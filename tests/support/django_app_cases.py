@@ -156,6 +156,27 @@ def test_atomic_commits_in_both_databases_or_in_neither(outlast_cluster, booking
     assert state() == (4, 1, 1)
 
 
+if connection.vendor == "postgresql":
+
+    def test_atomic_works_with_an_assumed_role(outlast_cluster, booking, monkeypatch):
+        role = "pg_database_owner"
+        with connection.cursor() as cursor:
+            cursor.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
+        monkeypatch.setitem(connection.settings_dict["OPTIONS"], "assume_role", role)
+        connection.close()
+        try:
+            with atomic("default", "billing"):
+                Show.objects.update(free_seats=4)
+                Payment.objects.create(order="a1", cents=1)
+            outlast_cluster.settle()
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT current_user")
+                assert cursor.fetchone() == (role,)
+            assert (Show.objects.get().free_seats, Payment.objects.count()) == (4, 1)
+        finally:
+            connection.close()
+
+
 def test_naming_a_participant_does_not_let_writes_bypass_the_transaction(outlast_cluster, booking):
     with client.transaction(participants=["billing"]) as tx:
         assert not Payment.objects.exists()
