@@ -12,7 +12,7 @@ def charge(branch, order: str, account: str, cents: int) -> None:
     if not Account.objects.filter(name=account, cents__gte=cents).update(cents=F("cents") - cents):
         raise Refuse("insufficient_funds")
     Payment.objects.create(order=order, cents=cents)
-    Approval.objects.filter(gid=branch.gid).delete()  # a group order no longer waits
+    Approval.objects.filter(gid=branch.gid).delete()  # group orders have a pending approval
     publish("order.paid", order, {"order": order})
 
 
