@@ -21,6 +21,7 @@
     variable_loads       reads from bytecode what a function does with its variables
     rollbacks            notices when the rollback of a block undoes other code's work
     write_history        records which blocks each write was made in
+    generator_exit       tells whether a generator is being closed
     commit_hooks         runs callbacks after a function's transaction has committed
     outside_writes       sees writes through Django and SQLAlchemy that bypass the branch
     write_recognition    tells from the text of a statement whether it writes

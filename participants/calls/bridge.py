@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from .generator_exit import is_closing_generator, sent_by_closing_generator
 from .running import RunningCall, current_call, used_too_late
 from .write_history import Blocks, entered_blocks
 
@@ -21,10 +22,13 @@ _T = TypeVar("_T")
 
 
 class Bridge:
-    """Connects the threads of `call` to its task. Create it on the event loop."""
+    """Connects the threads of `call` to its task. Create it on the event loop.
 
-    def __init__(self, call: RunningCall) -> None:
-        self.call = call
+    deadline_s: the loop's time from which a request to cancel the task is never attributed to a task group.
+    """
+
+    def __init__(self, call: RunningCall, deadline_s: float) -> None:
+        self.call, self._deadline_s = call, deadline_s
         self.is_used = False
         """Whether a thread has sent work that may have reached the database."""
         self._loop, self._loop_thread = asyncio.get_running_loop(), threading.get_ident()
@@ -51,7 +55,7 @@ class Bridge:
                 reply.cancel()
             else:
                 self.is_used |= sends_sql
-                self._requests.append((reply, partial(self._in_blocks_of, thread, work)))
+                self._requests.append((reply, partial(self._on_behalf_of, thread, is_closing_generator(), work)))
                 self._wake()
         if reply.cancelled() or isinstance(reply.exception(), _Closed):
             raise used_too_late(self.call.branch, self.call)
@@ -68,8 +72,7 @@ class Bridge:
                 if self._requests:
                     await self._answer(*self._requests[0])
                     self._requests.popleft()
-                    if task.cancelling() > cancelling:  # the work has turned the cancellation into something else
-                        raise asyncio.CancelledError
+                    self._raise_cancellation(task, cancelling)
                 else:
                     await self._arrived.wait()
                     self._arrived.clear()
@@ -83,13 +86,23 @@ class Bridge:
                 reply.set_exception(_Closed())
             self._requests.clear()
 
-    async def _in_blocks_of(self, thread: int | None, work: Callable[[], Awaitable[_T]]) -> _T:
-        """Awaits `work()` inside the blocks of the thread that has sent it, because one task serves all threads."""
+    def _raise_cancellation(self, task: asyncio.Task[Any], earlier_requests: int) -> None:
+        """Raises `CancelledError` if the last piece of work has turned a cancellation into something else."""
+        while task.cancelling() > earlier_requests:
+            if not self.call.tree.has_tasks or self._loop.time() >= self._deadline_s:
+                raise asyncio.CancelledError
+            # Before Python 3.13, a task group whose task fails does not always withdraw its own request to cancel.
+            task.uncancel()
+
+    async def _on_behalf_of(self, thread: int | None, is_closing: bool, work: Callable[[], Awaitable[_T]]) -> _T:
+        """Awaits `work()` in the state of the thread that has sent it, because one task serves all threads."""
         # Other threads are assumed to work for the blocks that the function's own thread has entered.
         entered_blocks.set(tuple(dict.fromkeys(self._blocks.get(None, ()) + self._blocks.get(thread, ()))))
+        sent_by_closing_generator.set(is_closing)
         try:
             return await work()
         finally:
+            sent_by_closing_generator.set(False)
             self._blocks[thread] = entered_blocks.get()
 
     @staticmethod

@@ -42,7 +42,7 @@ from .references import (
 )
 from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
 from .threaded import NEEDS_THE_LOOP, ThreadedCall, no_thread
-from .tracking import with_of
+from .tracking import not_entered, with_of
 
 _CANCEL_WITHIN_S: Final = 1.0
 """How long a failed call waits for the statement that it cancels in another task."""
@@ -153,7 +153,7 @@ class Call(NamedTuple):
     async def _in_thread(self, call: RunningCall, placement: Placement, deadline_s: float) -> Any:
         branch: Any = call.branch
         published = len(branch.events)
-        threaded = ThreadedCall(call, placement)
+        threaded = ThreadedCall(call, placement, deadline_s - _CLOCK_RESOLUTION_S)
         sync_branch = branch.synchronous(threaded.bridge)
         call.lent.append(sync_branch)
         try:
@@ -217,14 +217,16 @@ def _require_complete(call: RunningCall, value: object) -> None:
             if type(coroutine) is CoroutineType and is_unstarted(coroutine):
                 never_awaited(call, coroutine)
                 coroutine.close()
-    for name in call.blocks.values():
-        call.fail(
-            "not_entered",
-            f"called {name}() without entering and leaving it: write `{with_of(call)} {name}():`. If the block is in a"
-            " generator, iterate to the end",
-        )
-    if call.history.discarded is not None:
-        call.fail("work_discarded", call.history.discarded)
+    for block, name in call.blocks.items():
+        if block.is_entered:
+            call.fail(
+                "not_entered",
+                f"returned while a {name}() block was still open. If the block is in a generator, iterate to the end,"
+                " or decorate the generator with contextmanager or asynccontextmanager",
+            )
+        not_entered(call, name)
+    if (loss := call.history.loss) is not None:
+        call.fail("work_discarded", loss)
     for session in (getattr(each, "sync_session", each) for each in call.lent):
         if not hasattr(session, "readded"):  # not a `BranchSession`, whose module needs SQLAlchemy
             continue

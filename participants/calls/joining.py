@@ -3,7 +3,7 @@
 import asyncio
 from typing import Final
 
-from .left_tasks import Use, is_free_worker, use_of_branch
+from .left_tasks import Use, is_free_worker, is_queue_worker, use_of_branch
 from .new_tasks import coroutines_of
 from .outcomes import Refuse, Started
 from .references import close_cancelled, tasks_of
@@ -24,14 +24,14 @@ _SETTLE_TURNS: Final = 5
 async def wait_for_tasks(call: RunningCall, value: object, deadline_s: float) -> None:
     """Waits for the tasks that the function, which has just returned `value`, has left working on its branch."""
     ended_earlier = ended_tasks(call)
-    cancelled_earlier = cancelled_tasks(call)
+    to_finish = tasks_to_finish(call)
     users = await _wait(call, value, deadline_s, ended_earlier)
     if call.mistake is not None:
         return
     raise_failures(call, ended_earlier)
     for task in filter(has_unretrieved_error, users):  # the tree lacks tasks that were made with `asyncio.Task(...)`
         task.result()
-    require_not_cancelled(call, users - ended_earlier - cancelled_earlier)
+    require_not_cancelled(call, users & to_finish)
 
 
 def ended_tasks(call: RunningCall) -> set[AnyTask]:
@@ -39,19 +39,23 @@ def ended_tasks(call: RunningCall) -> set[AnyTask]:
     return {task for task in call.tasks if task.done()} | {each.task for each in call.tree.failures}
 
 
-def cancelled_tasks(call: RunningCall) -> set[AnyTask]:
-    """The unfinished tasks of `call` that have been asked to stop."""
-    return {task for task in tasks_of(call) if task.cancelling()}
+def tasks_to_finish(call: RunningCall) -> set[AnyTask]:
+    """The tasks that the function of `call`, which has just returned, expects to run to their end.
+
+    A worker only ends by being cancelled. A task that another task has created is that one's to cancel.
+    """
+    tasks = call.tree.created_by(call.task)
+    return {task for task in tasks if not (task.done() or task.cancelling() or is_queue_worker(task))}
 
 
-def require_not_cancelled(call: RunningCall, left_running: set[AnyTask]) -> None:
-    """Fails `call` if one of the tasks that its function has left running was cancelled halfway through its work."""
-    for task in left_running:
-        # A task that another leftover task has created is that one's to cancel, as on a timeout.
-        if task.cancelled() and call.tree.is_writer_of(call.task, task):
+def require_not_cancelled(call: RunningCall, tasks: set[AnyTask]) -> None:
+    """Fails `call` if one of `tasks`, which have worked in its branch, was cancelled halfway through its writes."""
+    for task in tasks:
+        if task.cancelled() and (call.tree.has_written(task) or _may_have_unseen_writes(call)):
             call.fail(
                 "not_awaited",
-                f"left a task that wrote to its branch and was then cancelled ({_name_of(task)}): await the task",
+                f"left a task that was cancelled halfway through its work on the branch ({_name_of(task)}):"
+                " await the task",
             )
 
 

@@ -77,6 +77,15 @@ def is_free_worker(task: asyncio.Task[Any], call: RunningCall) -> bool:
     return bool(chain) and _waits_for_job(chain[-1]) and not any(_keeps_branch(each, call) for each in chain)
 
 
+def is_queue_worker(task: asyncio.Task[Any]) -> bool:
+    """Whether `task` is waiting for a job on an `asyncio.Queue`, or has such a queue in a variable."""
+    chain = list(_await_chain(task))
+    return bool(chain) and (
+        _waits_for_job(chain[-1])
+        or any(issubclass(type(each), asyncio.Queue) for each in getcoroutinelocals(chain[0]).values())
+    )
+
+
 def _await_chain(task: asyncio.Task[Any]) -> Iterator[_Coroutine]:
     """The coroutine of `task`, the coroutine that this one is awaiting, and so on."""
     coroutine: Any = task.get_coro()

@@ -8,9 +8,24 @@ A savepoint belongs to the connection, and not to the code that set it. A rollba
 The function sees no error in either case. Such work cannot be kept, so the call fails.
 """
 
-from .running import call_of, current_call
-from .write_history import Block, entered_blocks
+import asyncio
+from typing import Final
+
+from .generator_exit import is_closing_generator
+from .left_tasks import is_queue_worker
+from .running import RunningCall, call_of, current_call
+from .task_tree import AnyTask
+from .write_history import Block, Blocks, Writes, entered_blocks
 from .write_recognition import may_write
+
+_LOST_BY_GENERATOR: Final = (
+    "closed a generator before its end, which rolled back the work in the generator's {name}() block: decorate the"
+    " generator with contextmanager or asynccontextmanager, or open the block in the caller"
+)
+_LOST_BY_OVERLAP: Final = (
+    "rolled back a {name}() block, which also undid the writes or locks of another task or thread: do not use the"
+    " branch elsewhere while the block is open. If that task works for the block, create the task inside the block"
+)
 
 
 def note_statement(branch: object, sql: object) -> None:
@@ -24,8 +39,24 @@ def note_write(branch: object) -> None:
     """Records that the running code changes rows or publishes an event on `branch`."""
     call = call_of(branch)
     if call is not None and call.history.position:
-        # Code without the call's context, such as a shared worker, may be acting for any block.
-        call.history.add_write(entered_blocks.get() if call is current_call.get() else None)
+        call.history.add(Writes(call.history.position, _running_blocks(call)))
+
+
+def _running_blocks(call: RunningCall) -> Blocks | None:
+    task = _task_of(call)
+    if task is None:  # a thread or a shared worker may be acting for any block
+        return None
+    return entered_blocks.get() + tuple(each for each in call.history.delegating if task in each.workers)
+
+
+def _task_of(call: RunningCall) -> AnyTask | None:
+    """The running task, if it belongs to `call`."""
+    if call.task is None or call is not current_call.get():
+        return None
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # a thread has a copy of the context
+        return None
 
 
 class RollbackGuard:
@@ -34,7 +65,7 @@ class RollbackGuard:
     def __init__(self, branch: object, name: str) -> None:
         self._branch, self._name = branch, name
         self._block = Block()
-        self._is_generator_closed = False
+        self._opener: AnyTask | None = None
 
     def enter(self) -> None:
         """From now on, the writes of the running code and of the tasks that it creates belong to the block."""
@@ -42,36 +73,51 @@ class RollbackGuard:
         if self._block not in blocks:
             entered_blocks.set((*(each for each in blocks if not each.is_left), self._block))
 
-    def leave(self, kind: type[BaseException] | None) -> None:
-        """Call this when the block's body has ended, before its last rollback. kind: that of the exception."""
+    def leave(self) -> None:
+        """Call this when the block's body has ended."""
         self._block.is_left = True
-        self._is_generator_closed = kind is GeneratorExit
 
     def note_write(self) -> None:
         """Records a change that is made through the block's session, which any task may use."""
         self.enter()
         note_write(self._branch)
 
+    def note_discarded_changes(self) -> None:
+        """Records that the block's session discards changes that it has not flushed."""
+        if is_closing_generator():
+            self.note_write()  # the rollback at the end of the block finds this write, and reports it
+
     def note_savepoint(self) -> int:
         """Records a savepoint that the block has just set, and returns its position."""
         self.enter()
         call = call_of(self._branch)
-        return 0 if call is None else call.history.add_savepoint()
+        if call is None:
+            return 0
+        self._opener = self._opener or _task_of(call)
+        if call.tree.has_tasks:
+            self._adopt_workers(call)
+        return call.history.add_savepoint()
 
     def note_rollback(self, position: int) -> None:
         """Records a rollback to one of the block's savepoints."""
         call = call_of(self._branch)
         if call is None:
             return
-        undone = call.history.roll_back(position)
-        # This only fails a function that returns. One that raises an exception keeps its own reason.
-        if undone and self._is_generator_closed:
-            call.history.discarded = (
-                f"left a generator early, which rolled back the writes in the generator's {self._name}() block:"
-                " iterate to the end, or open the block in the caller"
-            )
-        elif any(blocks is not None and self._block not in blocks for blocks in undone):
-            call.history.discarded = (
-                f"rolled back a {self._name}() block, which also undid the writes that another task or thread had made"
-                " in the meantime: a branch has one connection, so run such work one part after the other"
-            )
+        is_accidental = is_closing_generator()
+        # A block can move on to other tasks, for example in a generator that is driven by `wait_for(anext(...))`.
+        has_moved = self._opener is not None and self._opener.done()
+        for writes in call.history.roll_back(position):
+            if is_accidental:
+                loss = _LOST_BY_GENERATOR
+            elif writes.blocks is not None and self._block not in writes.blocks and not has_moved:
+                loss = _LOST_BY_OVERLAP
+            else:
+                continue
+            # Lost writes stay in the history, because an enclosing block may still roll them back on purpose.
+            call.history.add(Writes(position - 1, writes.blocks, writes.loss or loss.format(name=self._name)))
+
+    def _adopt_workers(self, call: RunningCall) -> None:
+        """Assumes that the queue workers which the running task has started work for this block."""
+        self._block.workers.update(filter(is_queue_worker, call.tree.created_by(_task_of(call))))
+        if self._block.workers and self._block not in call.history.delegating:
+            call.history.delegating = (*(each for each in call.history.delegating if not each.is_left), self._block)

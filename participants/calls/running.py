@@ -82,7 +82,7 @@ class RunningCall:
         """Statements that were created and have not begun to run."""
         self.elsewhere: dict[object, Coroutine[Any, Any, Any]] = {}
         """Coroutines that must not be left unfinished, and that other threads or unrelated tasks have created."""
-        self.blocks: dict[object, str] = {}
+        self.blocks: dict[Any, str] = {}
         """Blocks that were created and have not been left, each with the name of the method that made it."""
         self.lent: list[Any] = []
         """What the branch has handed to the function: sessions, and the driver's connection."""

@@ -92,10 +92,13 @@ class TaskTree:
             node.uses_branch = True
             node.has_written |= writes
 
-    def is_writer_of(self, creator: AnyTask | None, task: AnyTask) -> bool:
-        """Whether `creator` has created `task`, and `task` or one of its descendants has written."""
-        node = self._node(task)
-        return node.has_written and node.creator is not None and node.creator.task() is creator
+    def created_by(self, creator: AnyTask | None) -> list[AnyTask]:
+        """The tasks that `creator` has created directly, as far as they still exist."""
+        return [task for task, node in self._nodes.items() if node.creator and node.creator.task() is creator]
+
+    def has_written(self, task: AnyTask) -> bool:
+        """Whether `task`, or one that it has created, has run a statement that is not a plain query."""
+        return self._node(task).has_written
 
     def running_ancestors(self, task: AnyTask) -> Iterator[AnyTask]:
         """The creator of `task`, which has ended, that task's creator, and so on, if they are still running."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 from .outcomes import Refuse
 from .rollbacks import note_statement, note_write
 from .running import RunningCall, call_of, current_call, used_too_late
-from .write_recognition import may_write
+from .write_recognition import changed_no_rows, may_write
 
 _T = TypeVar("_T")
 _Statement = TypeVar("_Statement", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -44,21 +44,23 @@ def statement(method: _Statement) -> _Statement:
         call.tasks.add(task)
         if task is not call.task:
             call.tree.record_use(task, writes=not _is_query(name, arguments))
-        _note(call, arguments)
         try:
-            return await method(call.branch, *arguments, **options)
+            result = await method(call.branch, *arguments, **options)
         finally:
             call.busy = None
+        _note(call, arguments, result)
+        return result
 
     async def run_elsewhere(call: RunningCall, key: object, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """Unlike `run`, does not record the task, which may be a shared worker that must not be joined or cancelled."""
         try:
             if call.over:
                 raise used_too_late(call.branch, call)
-            _note(call, arguments)
-            return await method(call.branch, *arguments, **options)
+            result = await method(call.branch, *arguments, **options)
         finally:
             del call.elsewhere[key]
+        _note(call, arguments, result)
+        return result
 
     run.__qualname__ = run_elsewhere.__qualname__ = name
 
@@ -85,13 +87,14 @@ def statement(method: _Statement) -> _Statement:
     return cast("_Statement", Descriptor())
 
 
-def _note(call: RunningCall, arguments: tuple[Any, ...]) -> None:
+def _note(call: RunningCall, arguments: tuple[Any, ...], result: object) -> None:
+    """Records a statement that has succeeded, in case a rollback undoes it."""
     if not call.history.position:
         return
-    if arguments:
-        note_statement(call.branch, arguments[0])
-    else:  # the SQL is a keyword argument
+    if not arguments:  # the SQL is a keyword argument
         note_write(call.branch)
+    elif not changed_no_rows(arguments[0], result):
+        note_statement(call.branch, arguments[0])
 
 
 def _is_query(method_name: str, arguments: tuple[Any, ...]) -> bool:
@@ -144,6 +147,7 @@ class TrackedSyncBlock(Generic[_T]):
 
     def __init__(self, call: RunningCall, name: str, manager: AbstractContextManager[_T]) -> None:
         self._call, self._name, self._manager = call, name, manager
+        self.is_entered = False
         call.blocks[self] = name
 
     if not TYPE_CHECKING:
@@ -160,6 +164,7 @@ class TrackedSyncBlock(Generic[_T]):
         except BaseException:
             self._call.blocks.pop(self, None)  # the function sees the error
             raise
+        self.is_entered = True
         if lent is not None:
             self._call.lent.append(lent)
         return lent
@@ -176,6 +181,7 @@ class TrackedSyncBlock(Generic[_T]):
 class _TrackedBlock:
     def __init__(self, call: RunningCall, name: str, manager: AbstractAsyncContextManager[Any]) -> None:
         self._call, self._name, self._manager = call, name, manager
+        self.is_entered = False
         call.blocks[self] = name
 
     def __getattr__(self, name: str) -> Any:
@@ -196,6 +202,7 @@ class _TrackedBlock:
         except BaseException:
             self._call.blocks.pop(self, None)  # the function sees the error
             raise
+        self.is_entered = True
         if lent is not None:
             self._call.lent.append(lent)
         return lent

@@ -4,15 +4,19 @@ A *block* is one `branch.transaction()` or `branch.session()`. See `rollbacks` f
 """
 
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
+from weakref import WeakSet
+
+from .task_tree import AnyTask
 
 
 @dataclass(slots=True, eq=False)
 class Block:
-    """The identity of a block."""
+    """The identity of a block. workers: tasks that are older than the block, and to which it may hand its work."""
 
     is_left: bool = False
+    workers: WeakSet[AnyTask] = field(default_factory=WeakSet)
 
 
 Blocks: TypeAlias = tuple[Block, ...]
@@ -21,39 +25,49 @@ entered_blocks: Final[ContextVar[Blocks]] = ContextVar("outlast_entered_blocks",
 """The blocks around the running code. A task inherits those in which it was created."""
 
 
-class _Writes(NamedTuple):
-    """Consecutive writes from the same blocks. position: that of the latest savepoint before them."""
+class Writes(NamedTuple):
+    """Consecutive writes from the same blocks.
+
+    position: that of the latest savepoint before them.
+    blocks: those around the code that made them, or None if that code may be acting for any block.
+    loss: describes the rollback that has undone them, if the function expects to keep them.
+    """
 
     position: int
     blocks: Blocks | None
+    loss: str | None = None
 
 
 class WriteHistory:
-    """The writes that a rollback to a savepoint could still undo."""
+    """The writes that a rollback to a savepoint could still undo, and those that a rollback has lost."""
 
-    __slots__ = ("_writes", "discarded", "position")
+    __slots__ = ("_writes", "delegating", "position")
 
     def __init__(self) -> None:
-        self._writes: list[_Writes] = []
+        self._writes: list[Writes] = []
         self.position = 0
         """The number of savepoints that have been set. Writes before the first one need no record."""
-        self.discarded: str | None = None
+        self.delegating: Blocks = ()
+        """The blocks that have workers."""
+
+    @property
+    def loss(self) -> str | None:
         """Describes the first rollback that undid work which the function expects to keep."""
+        return next((each.loss for each in self._writes if each.loss is not None), None)
 
     def add_savepoint(self) -> int:
         """Returns the position of a savepoint that has just been set."""
         self.position += 1
         return self.position
 
-    def add_write(self, blocks: Blocks | None) -> None:
-        """Records a write. blocks: those around the code that makes it, or None if they are unknown."""
-        writes = _Writes(self.position, blocks)
+    def add(self, writes: Writes) -> None:
+        """Records writes, whose position must not be lower than that of earlier ones."""
         if not self._writes or self._writes[-1] != writes:
             self._writes.append(writes)
 
-    def roll_back(self, position: int) -> list[Blocks | None]:
-        """Removes the writes since the savepoint at `position`, and returns the blocks in which they were made."""
+    def roll_back(self, position: int) -> list[Writes]:
+        """Removes and returns the writes since the savepoint at `position`."""
         undone = []
         while self._writes and self._writes[-1].position >= position:
-            undone.append(self._writes.pop().blocks)
-        return undone
+            undone.append(self._writes.pop())
+        return undone[::-1]

@@ -28,6 +28,9 @@ _CALLS_FUNCTION: Final = re.compile(
 )
 """The usual ways to call a stored function: `SELECT transfer(...)` and `SELECT * FROM transfer(...)`."""
 
+_ONE_CHANGE: Final = re.compile(r"\s*(?:INSERT|UPDATE|DELETE)\b[^;]*;?\s*", re.IGNORECASE)
+_NO_ROWS: Final = frozenset({"INSERT 0 0", "UPDATE 0", "DELETE 0"})
+
 
 def is_write(sql: object) -> bool:
     """Whether a statement changes data or the schema. sql: text, bytes, or a statement that psycopg has composed."""
@@ -46,3 +49,8 @@ def may_write(sql: object) -> bool:
         return True
     code = _NOT_CODE.sub(" ", str(sql))
     return _LOCKS_ROWS.search(code) is not None or _CALLS_FUNCTION.match(code) is not None
+
+
+def changed_no_rows(sql: object, result: object) -> bool:
+    """Whether `result` is a PostgreSQL command tag which shows that all of `sql` had no effect."""
+    return type(result) is str and result in _NO_ROWS and _ONE_CHANGE.fullmatch(str(sql)) is not None

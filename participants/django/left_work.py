@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from asgiref.sync import SyncToAsync
 
-from ..calls.joining import cancelled_tasks, ended_tasks, raise_failures, require_not_cancelled, settle
+from ..calls.joining import ended_tasks, raise_failures, require_not_cancelled, settle, tasks_to_finish
 from ..calls.outcomes import Started
 from ..calls.references import tasks_of
 from ..calls.running import current_call
@@ -61,7 +61,7 @@ class QueryThread(ThreadPool):
         if isinstance(value, Started) or (call := self._call) is None:
             return value
         ended_earlier = ended_tasks(call) | {task for task in self._users if task.done()}
-        cancelled_earlier = cancelled_tasks(call)
+        to_finish = tasks_to_finish(call)
         await asyncio.sleep(0)  # lets a new task reach its first query
         joined: set[AnyTask] = set()
         while tasks := self._users - joined:
@@ -71,7 +71,7 @@ class QueryThread(ThreadPool):
         raise_failures(call, ended_earlier)
         for task in filter(has_unretrieved_error, joined):
             task.result()
-        require_not_cancelled(call, joined - ended_earlier - cancelled_earlier)
+        require_not_cancelled(call, joined & to_finish)
         return value
 
     def _serve(self, task: AnyTask | None, job: Callable[[], _T]) -> _T:

@@ -124,7 +124,7 @@ class SavepointBlock(AbstractAsyncContextManager[None]):
         self._position = self._guard.note_savepoint()
 
     async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        self._guard.leave(kind)
+        self._guard.leave()
         if kind is not None:
             self._guard.note_rollback(self._position)
             await self._savepoints.roll_back(self._savepoint)

@@ -70,10 +70,10 @@ async def session_on(connection: "AsyncpgConnection | AsyncmyConnection") -> Asy
         await block.begin()
         try:
             yield session
-            block.leave(None)
+            block.leave()
             await session.commit()
         except BaseException as error:
-            block.leave(type(error))
+            block.leave()
             connection.failed(error)
             await greenlet_spawn(cast("BranchSession", session.sync_session).abandon)
             await block.undo()

@@ -88,10 +88,10 @@ class SessionBlock:
         """Runs one of these coroutines for the session, whose code is synchronous."""
         self.is_closed = False
 
-    def leave(self, kind: type[BaseException] | None) -> None:
-        """Call this when the block's body has ended, before the last commit or rollback. kind: of the exception."""
+    def leave(self) -> None:
+        """Call this when the block's body has ended, before the last commit or rollback."""
         self.ending = True
-        self.guard.leave(kind)
+        self.guard.leave()
 
     def close(self) -> None:
         """Ends the block without a statement. Its savepoints, if any are left, end with the branch."""
@@ -138,6 +138,10 @@ class SessionBlock:
             self.commit_lost |= self.commit_skipped
             await self._savepoints.roll_back(start)
             await self.begin()
+
+    async def note_discarded_changes(self) -> None:
+        """A coroutine, because the guard must see the caller's exception, and a greenlet does not."""
+        self.guard.note_discarded_changes()
 
     async def run_nested(self, command: str, name: str) -> None:
         """Carries out one of the statements that SQLAlchemy sends for `begin_nested()`."""
@@ -187,14 +191,23 @@ class BranchSession(Session):
             self.block.wait(self.block.rollback())
         super().rollback()
 
+    def close(self) -> None:
+        """Closes the session as usual."""
+        self.note_discarded_changes()
+        super().close()
+
+    def note_discarded_changes(self) -> None:
+        """Call this before pending changes are discarded."""
+        if not self.block.is_closed and (self.new or self.deleted or any(map(self.is_modified, self.dirty))):
+            self.block.wait(self.block.note_discarded_changes())
+
     def abandon(self) -> None:
         """Rolls back after an exception, so that a retry with the same objects writes them again.
 
         Inserted objects become new again, and changed attributes expire. Unlike after a plain rollback, the other
         attributes stay loaded: the session is about to close, and the exception's handler may want to read them.
         """
-        if self.new or self.dirty or self.deleted:
-            self.block.guard.note_write()  # the rollback discards these changes too
+        self.note_discarded_changes()
         self.note_changes()
         for state, names in list(self._changed_attributes.items()):
             if state.persistent and state.session is self and state not in self._inserted:
@@ -254,5 +267,6 @@ def _after_commit(session: BranchSession) -> None:
 
 @event.listens_for(BranchSession, "after_rollback", insert=True)
 def _after_rollback(session: BranchSession) -> None:
+    session.note_discarded_changes()
     if not session.block.settled and not session.in_nested_transaction():
         session.block.wait(session.block.rollback())

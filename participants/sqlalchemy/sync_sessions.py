@@ -54,10 +54,10 @@ def session_in(block: SessionBlock, bind: Connection, failed: Callable[[BaseExce
     block.wait(block.begin())
     try:
         yield session
-        block.leave(None)
+        block.leave()
         session.commit()
     except BaseException as error:
-        block.leave(type(error))
+        block.leave()
         failed(error)
         session.abandon()
         block.wait(block.undo())

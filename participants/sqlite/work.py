@@ -244,12 +244,12 @@ class SqliteBranch:
         position = guard.note_savepoint()
         try:
             yield
-        except BaseException as error:
-            guard.leave(type(error))
+        except BaseException:
             guard.note_rollback(position)
             self.savepoints.roll_back(name)
             raise
-        guard.leave(None)
+        finally:
+            guard.leave()
         self.savepoints.release(name)
 
     def session(self) -> "AbstractContextManager[Session]":

@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing, suppress
+from contextlib import aclosing, closing, suppress
 from contextvars import Context
 
 import pytest
@@ -93,6 +93,14 @@ async def read(branch):
     await branch.fetch("SELECT * FROM account")
 
 
+async def update_nothing(branch):
+    await branch.execute(f"{PAY} AND false")
+
+
+async def pay_and_update_nothing(branch):
+    await branch.execute(f"{PAY}; {PAY} AND false")
+
+
 async def pay_and_take_it_back(branch):
     with suppress(LookupError):
         async with branch.transaction():
@@ -123,7 +131,17 @@ async def overlap(block, work, error=LookupError):
 @on("postgres")
 @pytest.mark.parametrize("block", ["transaction", "session"])
 @pytest.mark.parametrize(
-    "work", [pay, pay_on_the_connection, copy_rows, pay_in_a_savepoint, pay_in_a_session, publish, lock]
+    "work",
+    [
+        pay,
+        pay_on_the_connection,
+        copy_rows,
+        pay_in_a_savepoint,
+        pay_in_a_session,
+        pay_and_update_nothing,
+        publish,
+        lock,
+    ],
 )
 async def test_a_rollback_that_undoes_the_work_of_another_task_is_refused(bench, block, work):
     assert await outcome(bench, lambda branch: overlap(getattr(branch, block)(), work(branch))) == ("work_discarded", 0)
@@ -153,6 +171,7 @@ async def test_a_statement_that_a_session_has_cached_counts_as_work(bench):
     ("work", "error", "expected"),
     [
         (read, LookupError, (None, 1)),
+        (update_nothing, LookupError, (None, 1)),
         (pay_and_take_it_back, LookupError, (None, 1)),
         (pay, None, (None, 2)),
         (pay, Refuse("poor"), ("poor", 0)),
@@ -176,6 +195,62 @@ async def test_a_block_may_roll_back_work_that_it_has_delegated(bench, work, con
             async with branch.transaction():
                 await asyncio.create_task(work(branch), context=context)
                 raise LookupError
+
+    assert await outcome(bench, function) == (None, 1)
+
+
+@on("postgres")
+async def test_a_block_may_roll_back_the_work_of_an_older_queue_worker(bench):
+    async def worker(branch, queue):
+        while True:
+            await branch.execute(await queue.get())
+            queue.task_done()
+
+    async def function(branch):
+        queue = asyncio.Queue()
+        task = asyncio.create_task(worker(branch, queue))
+        await pay(branch)
+        with suppress(LookupError):
+            async with branch.transaction():
+                queue.put_nowait(PAY)
+                await queue.join()
+                raise LookupError
+        asyncio.get_running_loop().call_soon(task.cancel)
+
+    assert await outcome(bench, function) == (None, 1)
+
+
+@on("postgres")
+@pytest.mark.parametrize(("rolls_back", "expected"), [(True, (None, 1)), (False, ("work_discarded", 0))])
+async def test_an_enclosing_block_may_roll_back_the_discarded_work_too(bench, rolls_back, expected):
+    async def function(branch):
+        with suppress(LookupError):
+            async with branch.transaction():
+                await overlap(branch.transaction(), pay(branch))
+                if rolls_back:
+                    raise LookupError
+        with suppress(LookupError):
+            async with branch.transaction():  # a later rollback does not make up for the loss
+                raise LookupError
+        await pay(branch)
+
+    assert await outcome(bench, function) == expected
+
+
+@on("postgres")
+async def test_a_block_may_continue_in_another_task(bench):
+    async def steps(branch):
+        with suppress(LookupError):
+            async with branch.transaction():
+                yield
+                await pay(branch)
+                raise LookupError
+
+    async def function(branch):
+        await pay(branch)
+        generator = steps(branch)
+        for _ in range(2):
+            await asyncio.ensure_future(anext(generator, None))
 
     assert await outcome(bench, function) == (None, 1)
 
@@ -311,3 +386,75 @@ async def test_a_generator_keeps_the_work_in_its_savepoint_only_if_it_ends(bench
                 break
 
     assert await outcome(bench, function) == expected
+
+
+def closes_its_session(branch):
+    with branch.session() as session:
+        try:
+            yield session
+        finally:
+            session.close()
+
+
+def begins_a_transaction(branch):
+    with branch.session() as session, session.begin():
+        yield session
+
+
+async def closes_its_async_session(branch):
+    async with branch.session() as session:
+        try:
+            yield session
+        finally:
+            await session.close()
+
+
+async def begins_an_async_transaction(branch):
+    async with branch.session() as session, session.begin():
+        yield session
+
+
+@on("postgres", "sqlite")
+@pytest.mark.parametrize("get_session", [closes_its_session, begins_a_transaction])
+@pytest.mark.parametrize("flushes", [False, True])
+async def test_the_cleanup_of_a_generator_must_not_lose_work(bench, get_session, flushes):
+    def function(branch):
+        for session in get_session(branch):
+            session.add(Account(name="zoe", balance=1))
+            if flushes:
+                session.flush()
+            break
+
+    assert await outcome(bench, function) == ("work_discarded", 0)
+
+
+@on("postgres")
+@pytest.mark.parametrize("get_session", [closes_its_async_session, begins_an_async_transaction])
+@pytest.mark.parametrize("flushes", [False, True])
+@pytest.mark.parametrize(("raises", "expected"), [(False, ("work_discarded", 0)), (True, (None, 1))])
+async def test_only_an_exception_may_discard_the_work_in_an_async_generator(
+    bench, get_session, flushes, raises, expected
+):
+    async def function(branch):
+        await pay(branch)
+        with suppress(LookupError):
+            async with aclosing(get_session(branch)) as generator:
+                session = await anext(generator)
+                session.add(Account(name="zoe", balance=1))
+                if flushes:
+                    await session.flush()
+                if raises:
+                    raise LookupError
+
+    assert await outcome(bench, function) == expected
+
+
+@on("postgres", "sqlite")
+async def test_an_exception_may_close_a_generator_and_roll_back_its_work(bench):
+    def function(branch):
+        branch.execute(PAY)
+        with suppress(LookupError), closing(generator_in(branch.session())) as generator:
+            next(generator).execute(text(PAY))
+            raise LookupError
+
+    assert await outcome(bench, function) == (None, 1)

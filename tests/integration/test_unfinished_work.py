@@ -289,6 +289,22 @@ async def test_the_tasks_of_a_plain_functions_helper_are_awaited_too(bench, func
     assert (await run_as(bench, "operation", work), await bench.balance("ann")) == (reason, balance)
 
 
+@pytest.mark.parametrize(("is_handled", "reason", "balance"), [(True, None, 99), (False, "poor", 100)])
+async def test_a_task_group_may_fail_in_the_helper_of_a_plain_function(bench, is_handled, reason, balance):
+    async def helper(branch):
+        try:
+            await in_a_task_group(refuse_before_paying, branch)
+        except ExceptionGroup:
+            if not is_handled:
+                raise
+
+    def work(branch):
+        branch.run(helper)
+        branch.execute(PAY)
+
+    assert (await run_as(bench, "operation", work), await bench.balance("ann")) == (reason, balance)
+
+
 @pytest.mark.parametrize(("by_itself", "code", "balance"), [(True, None, 99), (False, "not_awaited", 100)])
 async def test_only_the_operation_may_cancel_its_task_halfway(bench, by_itself, code, balance):
     paid = asyncio.Event()
