@@ -45,7 +45,7 @@ def tasks_to_finish(call: RunningCall) -> set[AnyTask]:
     A worker only ends by being cancelled. A task that another task has created is that one's to cancel.
     """
     tasks = call.tree.created_by(call.task)
-    return {task for task in tasks if not (task.done() or task.cancelling() or is_queue_worker(task))}
+    return {task for task in tasks if not (task.cancelling() or is_queue_worker(task))}
 
 
 def require_not_cancelled(call: RunningCall, tasks: set[AnyTask]) -> None:

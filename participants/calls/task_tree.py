@@ -9,7 +9,7 @@ a connection that the application is waiting for, or a coroutine whose missing `
 
 import asyncio
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE
 from types import TracebackType
 from typing import Any, NamedTuple
@@ -23,10 +23,11 @@ def has_unretrieved_error(task: AnyTask) -> bool:
     return getattr(task, "_log_traceback", False)  # asyncio has no public way to ask
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Node:
     task: ref[AnyTask]
     creator: "_Node | None" = None
+    running_children: "set[_Node]" = field(default_factory=set)
     uses_branch: bool = False
     """The task, or one that it has created, works in the branch."""
     has_written: bool = False
@@ -79,6 +80,7 @@ class TaskTree:
         node = self._node(task)
         if creator := asyncio.current_task(task.get_loop()):
             node.creator = self._node(creator)
+            node.creator.running_children.add(node)
         if node.uses_branch:  # an eager task has already begun
             self.record_use(task, writes=node.has_written)
         if task.done():
@@ -93,8 +95,9 @@ class TaskTree:
             node.has_written |= writes
 
     def created_by(self, creator: AnyTask | None) -> list[AnyTask]:
-        """The tasks that `creator` has created directly, as far as they still exist."""
-        return [task for task, node in self._nodes.items() if node.creator and node.creator.task() is creator]
+        """The tasks that `creator` has created directly, and that are still running."""
+        children = () if creator is None else self._node(creator).running_children
+        return [task for node in children if (task := node.task()) is not None and not task.done()]
 
     def has_written(self, task: AnyTask) -> bool:
         """Whether `task`, or one that it has created, has run a statement that is not a plain query."""
@@ -117,9 +120,13 @@ class TaskTree:
         return node
 
     def _ended(self, task: AnyTask) -> None:
+        if (node := self._nodes.get(task)) is None:
+            return
+        if node.creator is not None:
+            node.creator.running_children.discard(node)
         # `task.exception()` would mark the exception as retrieved.
         error = getattr(task, "_exception", None)
-        if error is None or (node := self._nodes.get(task)) is None:
+        if error is None:
             return
         origins = [each for each in self.failures if each.error is error]  # `task` has awaited them
         if node.uses_branch or origins:
