@@ -155,6 +155,9 @@ async def settle() -> None:
 def _is_orphaned(failure: Failure, ended_earlier: set[AnyTask]) -> bool:
     """Whether no code can have reacted to a failure. ended_earlier: the tasks that ended before the function did."""
     # Code that was still running may have inspected the exception, as after `gather(return_exceptions=True)`.
-    if failure.was_awaited or failure.task in ended_earlier:
+    if failure.task in ended_earlier:
         return False
-    return failure.creator is None or failure.creator() is asyncio.current_task()
+    if failure.creator is None:
+        return not failure.was_awaited
+    # If nothing of this call was left to await the task, another operation has done so, and cannot answer for this one.
+    return failure.creator() is asyncio.current_task() and (failure.was_alone or not failure.was_awaited)

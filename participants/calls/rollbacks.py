@@ -9,14 +9,15 @@ The function sees no error in either case. Such work cannot be kept, so the call
 """
 
 import asyncio
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
 
 from .generator_exit import is_closing_generator
 from .left_tasks import is_queue_worker
 from .running import RunningCall, call_of, current_call
 from .task_tree import AnyTask
 from .write_history import Block, Blocks, Writes, entered_blocks
-from .write_recognition import may_write
+from .write_recognition import changed_no_rows, may_write
 
 _LOST_BY_GENERATOR: Final = (
     "closed a generator before its end, which rolled back the work in the generator's {name}() block: decorate the"
@@ -26,6 +27,25 @@ _LOST_BY_OVERLAP: Final = (
     "rolled back a {name}() block, which also undid the writes or locks of another task or thread: do not use the"
     " branch elsewhere while the block is open. If that task works for the block, create the task inside the block"
 )
+
+
+async def run_noted(
+    call: RunningCall, method: Callable[..., Awaitable[Any]], arguments: tuple[Any, ...], options: dict[str, Any]
+) -> Any:
+    """Runs a method of the branch that takes SQL, and records the statement unless it is known to change nothing."""
+    history = call.history
+    sql = arguments[0] if arguments else None  # SQL in a keyword argument is assumed to write
+    if not history.position or (sql is not None and not may_write(sql)):
+        return await method(call.branch, *arguments, **options)
+    history.settle()
+    history.running = Writes(history.position, _running_blocks(call))
+    try:
+        result = await method(call.branch, *arguments, **options)
+        if changed_no_rows(sql, result):
+            history.running = None
+        return result
+    finally:
+        history.settle()
 
 
 def note_statement(branch: object, sql: object) -> None:

@@ -45,6 +45,7 @@ class Failure(NamedTuple):
     traceback: the exception's traceback when the task ended.
     creator: the task that created `task`, if that one was still running.
     has_written: the task, or one that it has created, has run a statement that is not a plain query.
+    was_alone: no other task of the call was running, except for `creator`.
     """
 
     task: AnyTask
@@ -52,6 +53,7 @@ class Failure(NamedTuple):
     traceback: TracebackType | None
     creator: ref[AnyTask] | None
     has_written: bool
+    was_alone: bool
 
     @property
     def was_awaited(self) -> bool:
@@ -138,5 +140,6 @@ class TaskTree:
                     error.__traceback__,
                     creator=None if creator is None or creator.done() else ref(creator),
                     has_written=node.has_written or any(each.has_written for each in origins),
+                    was_alone=all(each.done() or each is creator for each in self._nodes),
                 )
             )

@@ -12,9 +12,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from .outcomes import Refuse
-from .rollbacks import note_statement, note_write
+from .rollbacks import run_noted
 from .running import RunningCall, call_of, current_call, used_too_late
-from .write_recognition import changed_no_rows, may_write
+from .write_recognition import may_write
 
 _T = TypeVar("_T")
 _Statement = TypeVar("_Statement", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -45,22 +45,20 @@ def statement(method: _Statement) -> _Statement:
         if task is not call.task:
             call.tree.record_use(task, writes=not _is_query(name, arguments))
         try:
-            result = await method(call.branch, *arguments, **options)
+            if call.history.position:
+                return await run_noted(call, method, arguments, options)
+            return await method(call.branch, *arguments, **options)
         finally:
             call.busy = None
-        _note(call, arguments, result)
-        return result
 
     async def run_elsewhere(call: RunningCall, key: object, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """Unlike `run`, does not record the task, which may be a shared worker that must not be joined or cancelled."""
         try:
             if call.over:
                 raise used_too_late(call.branch, call)
-            result = await method(call.branch, *arguments, **options)
+            return await run_noted(call, method, arguments, options)
         finally:
             del call.elsewhere[key]
-        _note(call, arguments, result)
-        return result
 
     run.__qualname__ = run_elsewhere.__qualname__ = name
 
@@ -85,16 +83,6 @@ def statement(method: _Statement) -> _Statement:
             return method if branch is None else Bound(method, branch)
 
     return cast("_Statement", Descriptor())
-
-
-def _note(call: RunningCall, arguments: tuple[Any, ...], result: object) -> None:
-    """Records a statement that has succeeded, in case a rollback undoes it."""
-    if not call.history.position:
-        return
-    if not arguments:  # the SQL is a keyword argument
-        note_write(call.branch)
-    elif not changed_no_rows(arguments[0], result):
-        note_statement(call.branch, arguments[0])
 
 
 def _is_query(method_name: str, arguments: tuple[Any, ...]) -> bool:

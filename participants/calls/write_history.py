@@ -41,7 +41,7 @@ class Writes(NamedTuple):
 class WriteHistory:
     """The writes that a rollback to a savepoint could still undo, and those that a rollback has lost."""
 
-    __slots__ = ("_writes", "delegating", "position")
+    __slots__ = ("_writes", "delegating", "position", "running")
 
     def __init__(self) -> None:
         self._writes: list[Writes] = []
@@ -49,6 +49,8 @@ class WriteHistory:
         """The number of savepoints that have been set. Writes before the first one need no record."""
         self.delegating: Blocks = ()
         """The blocks that have workers."""
+        self.running: Writes | None = None
+        """A statement whose task has not seen the result yet. Another task may already be able to roll it back."""
 
     @property
     def loss(self) -> str | None:
@@ -57,6 +59,7 @@ class WriteHistory:
 
     def add_savepoint(self) -> int:
         """Returns the position of a savepoint that has just been set."""
+        self.settle()
         self.position += 1
         return self.position
 
@@ -65,8 +68,15 @@ class WriteHistory:
         if not self._writes or self._writes[-1] != writes:
             self._writes.append(writes)
 
+    def settle(self) -> None:
+        """Records the running statement, if any, as a write."""
+        running, self.running = self.running, None
+        if running is not None:
+            self.add(running)
+
     def roll_back(self, position: int) -> list[Writes]:
         """Removes and returns the writes since the savepoint at `position`."""
+        self.settle()
         undone = []
         while self._writes and self._writes[-1].position >= position:
             undone.append(self._writes.pop())

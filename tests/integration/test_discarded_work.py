@@ -11,6 +11,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from outlast import Refuse
+from outlast.participants.postgres.savepoints import Savepoints
 from tests.support.mariadb_bench import bench as mariadb_bench
 from tests.support.postgres_bench import bench as postgres_bench
 from tests.support.roles import PAY, ROLES, run_as
@@ -235,6 +236,30 @@ async def test_an_enclosing_block_may_roll_back_the_discarded_work_too(bench, ro
         await pay(branch)
 
     assert await outcome(bench, function) == expected
+
+
+@on("postgres")
+async def test_a_write_counts_before_its_task_has_seen_the_result(bench, monkeypatch):
+    written, rolled_back = asyncio.Event(), asyncio.Event()
+    run = Savepoints.run
+
+    async def run_and_stall(*arguments):
+        result = await run(*arguments)
+        written.set()
+        await rolled_back.wait()
+        return result
+
+    async def function(branch):
+        monkeypatch.setattr(Savepoints, "run", run_and_stall)
+        generator = async_generator_in(branch.transaction())
+        await anext(generator)
+        payment = asyncio.create_task(pay(branch))
+        await written.wait()
+        await generator.aclose()
+        rolled_back.set()
+        await payment
+
+    assert await outcome(bench, function) == ("work_discarded", 0)
 
 
 @on("postgres")

@@ -305,6 +305,19 @@ async def test_a_task_group_may_fail_in_the_helper_of_a_plain_function(bench, is
     assert (await run_as(bench, "operation", work), await bench.balance("ann")) == (reason, balance)
 
 
+async def test_other_code_cannot_handle_the_failure_of_a_leftover_task(bench):
+    async def ignore(task):
+        with suppress(Refuse):
+            await task
+
+    async def work(branch):
+        task = asyncio.create_task(pay_and_refuse(branch))
+        Context().run(asyncio.create_task, ignore(task))
+
+    assert await run_as(bench, "operation", work) == "poor"
+    assert await bench.balance("ann") == 100
+
+
 @pytest.mark.parametrize(("by_itself", "code", "balance"), [(True, None, 99), (False, "not_awaited", 100)])
 async def test_only_the_operation_may_cancel_its_task_halfway(bench, by_itself, code, balance):
     paid = asyncio.Event()
