@@ -8,10 +8,10 @@ from contextvars import Context
 
 import pytest
 from sqlalchemy import text
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from outlast import Refuse
 from outlast.participants.postgres.savepoints import Savepoints
+from tests.support.accounts import Account
 from tests.support.mariadb_bench import bench as mariadb_bench
 from tests.support.postgres_bench import bench as postgres_bench
 from tests.support.roles import PAY, ROLES, run_as
@@ -22,16 +22,6 @@ pytest_plugins = ["tests.support.postgres", "tests.support.mariadb_fixtures"]
 __all__ = ["mariadb_bench", "postgres_bench"]
 
 WITHIN_S = 10
-
-
-class Base(DeclarativeBase):
-    pass
-
-
-class Account(Base):
-    __tablename__ = "account"
-    name: Mapped[str] = mapped_column(primary_key=True)
-    balance: Mapped[int]
 
 
 @pytest.fixture
