@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from outlast.cluster.lab.virtual.cluster import VirtualCluster
 from outlast.participants.manager import Unavailable
 from outlast.participants.prepared.attempts import REST_S, Attempts
 from tests.support.waiting import eventually
@@ -33,22 +34,18 @@ async def knock(attempts: Attempts[int]) -> str | int:
         return str(error)
 
 
-async def test_attempts_are_rate_limited_while_the_database_is_down() -> None:
-    database = Database()
-    attempts = Attempts(database.connect)
-    loop = asyncio.get_running_loop()
-    assert await knock(attempts) == "attempt 1 found nobody"
-    failed_at = loop.time()
+def test_attempts_are_rate_limited_while_the_database_is_down() -> None:
+    async def main() -> None:
+        database = Database()
+        attempts = Attempts(database.connect)
+        for number in (1, 2, 3):
+            assert await knock(attempts) == f"attempt {number} found nobody"
+            await asyncio.sleep(0.9 * REST_S)
+            assert await knock(attempts) == f"attempt {number} found nobody"
+            assert database.knocks == number
+            await asyncio.sleep(0.2 * REST_S)
 
-    async def tries_again() -> str | None:
-        said = await knock(attempts)
-        return str(said) if database.knocks == 2 else None
-
-    said = await eventually(tries_again)
-    assert loop.time() >= failed_at + REST_S
-    assert said == "attempt 2 found nobody"
-    assert await knock(attempts) == said, "and the next one has to rest as well"
-    assert database.knocks == 2
+    VirtualCluster(1).perform(main())
 
 
 async def trying_slowly(database: Database, attempts: Attempts[int]) -> asyncio.Task[str | int]:
