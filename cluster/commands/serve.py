@@ -178,7 +178,8 @@ def participant_arguments(command: argparse.ArgumentParser) -> None:
         default=[],
         metavar="URL",
         help="register the participant with the cluster of the node at this URL. Repeat for more nodes of that "
-        "cluster, in case one is down, or for other clusters; events go through the first URL's cluster",
+        "cluster, in case one is down, or for other clusters. Without --coordinator, events go through the first "
+        "URL's cluster",
     )
     command.add_argument("--name", help="the name to register under; also required for events")
     for option, text in (
