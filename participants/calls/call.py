@@ -13,7 +13,7 @@
     does the same in a thread to which it has handed the branch   not_awaited
     never enters or never leaves a block                          not_entered
     runs two statements at once                                   concurrent_statements
-    rolls back a block, and with it the writes of other code      work_discarded
+    rolls back a block, and with it the writes of other code      work_discarded, or an alarm (see `rollbacks`)
     is a generator function                                       is_generator
 
 A function that returns `Started` has handed its step to background work, which may read the branch's names and must not
@@ -27,6 +27,7 @@ from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
+from .generator_exit import watch_dropped_generators
 from .joining import wait_for_tasks
 from .new_tasks import is_unstarted
 from .outcomes import Refuse, Started, ungrouped
@@ -40,6 +41,7 @@ from .references import (
     watch_dropped_coroutines,
     watch_new_tasks,
 )
+from .rollbacks import report_losses
 from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
 from .threaded import NEEDS_THE_LOOP, ThreadedCall, no_thread
 from .tracking import not_entered, with_of
@@ -93,6 +95,7 @@ class Call(NamedTuple):
     async def run_async(self, branch: object, within_s: float) -> Any:
         """Like `run`, on an async branch. Also raises `TimeoutError` after `within_s`."""
         watch_new_tasks()
+        watch_dropped_generators()
         call = self._begin(branch)
         call.task = asyncio.current_task()
         try:
@@ -225,8 +228,6 @@ def _require_complete(call: RunningCall, value: object) -> None:
                 " or decorate the generator with contextmanager or asynccontextmanager",
             )
         not_entered(call, name)
-    if (loss := call.history.loss) is not None:
-        call.fail("work_discarded", loss)
     for session in (getattr(each, "sync_session", each) for each in call.lent):
         if not hasattr(session, "readded"):  # not a `BranchSession`, whose module needs SQLAlchemy
             continue
@@ -236,6 +237,7 @@ def _require_complete(call: RunningCall, value: object) -> None:
             )
         if session.block.commit_lost:
             call.fail("not_awaited", "called session.commit() without await, so a rollback undid that work: await it")
+    report_losses(call)
     if call.mistake is not None:
         raise call.mistake
 

@@ -5,19 +5,20 @@ A savepoint belongs to the connection, and not to the code that set it. A rollba
     gather(optional_bonus(branch), charge(branch))    a failed bonus takes the charge with it
     async for session in get_session(branch): break   closing the generator raises `GeneratorExit` in its block
 
-The function sees no error in either case. Such work cannot be kept, so the call fails.
+The function sees no error in either case. Such work cannot be kept, so the call fails. If the rollback may have been
+harmless, for example because it only released a row lock, the call succeeds and raises an alarm.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from .generator_exit import is_closing_generator
+from .generator_exit import is_closing_generator, wanted_from
 from .left_tasks import is_queue_worker
 from .running import RunningCall, call_of, current_call
 from .task_tree import AnyTask
 from .write_history import Block, Blocks, Writes, entered_blocks
-from .write_recognition import changed_no_rows, may_write
+from .write_recognition import Effect, changed_no_rows, effect_of
 
 _LOST_BY_GENERATOR: Final = (
     "closed a generator before its end, which rolled back the work in the generator's {name}() block: decorate the"
@@ -34,11 +35,11 @@ async def run_noted(
 ) -> Any:
     """Runs a method of the branch that takes SQL, and records the statement unless it is known to change nothing."""
     history = call.history
-    sql = arguments[0] if arguments else None  # SQL in a keyword argument is assumed to write
-    if not history.position or (sql is not None and not may_write(sql)):
+    sql = arguments[0] if arguments else options.get("query", options.get("sql"))
+    if not history.position or (effect := effect_of(sql)) is Effect.NONE:
         return await method(call.branch, *arguments, **options)
     history.settle()
-    history.running = Writes(history.position, _running_blocks(call))
+    history.running = Writes(history.position, _running_blocks(call), effect is Effect.WRITE)
     try:
         result = await method(call.branch, *arguments, **options)
         if changed_no_rows(sql, result):
@@ -51,15 +52,26 @@ async def run_noted(
 def note_statement(branch: object, sql: object) -> None:
     """Records that the running code is about to run `sql` on `branch`."""
     call = call_of(branch)
-    if call is not None and call.history.position and may_write(sql):
-        note_write(branch)
+    if call is not None and call.history.position and (effect := effect_of(sql)) is not Effect.NONE:
+        note_write(branch, is_certain=effect is Effect.WRITE)
 
 
-def note_write(branch: object) -> None:
-    """Records that the running code changes rows or publishes an event on `branch`."""
+def note_write(branch: object, *, is_certain: bool = True) -> None:
+    """Records that the running code changes rows or publishes an event on `branch`, or may do so."""
     call = call_of(branch)
     if call is not None and call.history.position:
-        call.history.add(Writes(call.history.position, _running_blocks(call)))
+        call.history.add(Writes(call.history.position, _running_blocks(call), is_certain))
+
+
+def report_losses(call: RunningCall) -> None:
+    """Fails a call whose rollbacks have lost work, and raises an alarm if they only may have."""
+    losses = call.history.losses
+    for loss, is_certain in losses:
+        if is_certain:
+            call.fail("work_discarded", loss)
+    if losses and call.mistake is None:
+        # Not `alarm`, which would also fail the rehearsal of a correct program.
+        call.log_alarm(f"may have lost work, because it {losses[0][0]}", is_loss=True)
 
 
 def _running_blocks(call: RunningCall) -> Blocks | None:
@@ -97,15 +109,16 @@ class RollbackGuard:
         """Call this when the block's body has ended."""
         self._block.is_left = True
 
-    def note_write(self) -> None:
+    def note_write(self, *, is_certain: bool) -> None:
         """Records a change that is made through the block's session, which any task may use."""
         self.enter()
-        note_write(self._branch)
+        note_write(self._branch, is_certain=is_certain)
 
     def note_discarded_changes(self) -> None:
         """Records that the block's session discards changes that it has not flushed."""
         if is_closing_generator():
-            self.note_write()  # the rollback at the end of the block finds this write, and reports it
+            # The rollback at the end of the block finds this write, and reports it.
+            self.note_write(is_certain=wanted_from() == 0)
 
     def note_savepoint(self) -> int:
         """Records a savepoint that the block has just set, and returns its position."""
@@ -127,14 +140,16 @@ class RollbackGuard:
         # A block can move on to other tasks, for example in a generator that is driven by `wait_for(anext(...))`.
         has_moved = self._opener is not None and self._opener.done()
         for writes in call.history.roll_back(position):
+            is_foreign = writes.blocks is not None and self._block not in writes.blocks and not has_moved
             if is_accidental:
-                loss = _LOST_BY_GENERATOR
-            elif writes.blocks is not None and self._block not in writes.blocks and not has_moved:
-                loss = _LOST_BY_OVERLAP
+                loss, is_wanted = _LOST_BY_GENERATOR, is_foreign or writes.position >= wanted_from()
+            elif is_foreign:
+                loss, is_wanted = _LOST_BY_OVERLAP, True
             else:
                 continue
             # Lost writes stay in the history, because an enclosing block may still roll them back on purpose.
-            call.history.add(Writes(position - 1, writes.blocks, writes.loss or loss.format(name=self._name)))
+            loss = writes.loss or loss.format(name=self._name)
+            call.history.add(Writes(position - 1, writes.blocks, writes.is_certain and is_wanted, loss))
 
     def _adopt_workers(self, call: RunningCall) -> None:
         """Assumes that the queue workers which the running task has started work for this block."""

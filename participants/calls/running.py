@@ -107,13 +107,17 @@ class RunningCall:
         return refusal
 
     def alarm(self, what: str, *, is_loss: bool = False) -> None:
-        """Raises an alarm about a mistake that does not fail the call. what: continues the function's name.
-
-        is_loss: work may be missing from this branch, so the log names it even if the alarm is a repeat.
-        """
+        """Like `log_alarm`, and also reports the mistake to the open `recorded_alarms` blocks."""
         for recording in list(_recordings.values()):
             if f"{self.name} {what}" not in recording:
                 recording.append(f"{self.name} {what}")
+        self.log_alarm(what, is_loss=is_loss)
+
+    def log_alarm(self, what: str, *, is_loss: bool = False) -> None:
+        """Logs an alarm about a mistake that does not fail the call. what: continues the function's name.
+
+        is_loss: work may be missing from this branch, so the log names it even if the alarm is a repeat.
+        """
         now_s, last_s = time.monotonic(), _alarmed_s.get((self.name, what))
         if last_s is None or now_s - last_s >= ALARM_EVERY_S:
             _alarmed_s[self.name, what] = now_s

@@ -28,13 +28,15 @@ entered_blocks: Final[ContextVar[Blocks]] = ContextVar("outlast_entered_blocks",
 class Writes(NamedTuple):
     """Consecutive writes from the same blocks.
 
-    position: that of the latest savepoint before them.
+    position: that of the latest savepoint or mark before them.
     blocks: those around the code that made them, or None if that code may be acting for any block.
-    loss: describes the rollback that has undone them, if the function expects to keep them.
+    is_certain: False if they may be no writes at all, or if their rollback may have been intended.
+    loss: describes the rollback that has undone them, if the function may expect to keep them.
     """
 
     position: int
     blocks: Blocks | None
+    is_certain: bool
     loss: str | None = None
 
 
@@ -46,20 +48,24 @@ class WriteHistory:
     def __init__(self) -> None:
         self._writes: list[Writes] = []
         self.position = 0
-        """The number of savepoints that have been set. Writes before the first one need no record."""
+        """Grows with each savepoint and mark. Writes before the first savepoint need no record."""
         self.delegating: Blocks = ()
         """The blocks that have workers."""
         self.running: Writes | None = None
         """A statement whose task has not seen the result yet. Another task may already be able to roll it back."""
 
     @property
-    def loss(self) -> str | None:
-        """Describes the first rollback that undid work which the function expects to keep."""
-        return next((each.loss for each in self._writes if each.loss is not None), None)
+    def losses(self) -> list[tuple[str, bool]]:
+        """Describes each rollback that undid work which the function may expect to keep, and says if it is certain."""
+        return [(each.loss, each.is_certain) for each in self._writes if each.loss is not None]
 
     def add_savepoint(self) -> int:
         """Returns the position of a savepoint that has just been set."""
         self.settle()
+        return self.mark()
+
+    def mark(self) -> int:
+        """Returns a position that separates the writes so far from all later ones."""
         self.position += 1
         return self.position
 

@@ -1,6 +1,7 @@
 """Tells from the text of a statement whether it writes."""
 
 import re
+from enum import Enum, auto
 from typing import Final
 
 _NOT_CODE: Final = re.compile(
@@ -32,25 +33,44 @@ _ONE_CHANGE: Final = re.compile(r"\s*(?:INSERT|UPDATE|DELETE)\b[^;]*;?\s*", re.I
 _NO_ROWS: Final = frozenset({"INSERT 0 0", "UPDATE 0", "DELETE 0"})
 
 
+class Effect(Enum):
+    """What a statement leaves in its transaction."""
+
+    NONE = auto()
+    POSSIBLE_WRITE = auto()
+    """It locks rows in order to write them, or calls a function that may write."""
+    WRITE = auto()
+
+
+def effect_of(sql: object) -> Effect:
+    """Classifies a statement. sql: text, bytes, or a statement that psycopg has composed."""
+    code = _code_of(sql)
+    if _WRITE.search(code):
+        return Effect.WRITE
+    return Effect.POSSIBLE_WRITE if _LOCKS_ROWS.search(code) or _CALLS_FUNCTION.match(code) else Effect.NONE
+
+
 def is_write(sql: object) -> bool:
-    """Whether a statement changes data or the schema. sql: text, bytes, or a statement that psycopg has composed."""
+    """Whether a statement certainly changes data or the schema."""
+    return _WRITE.search(_code_of(sql)) is not None
+
+
+def may_write(sql: object) -> bool:
+    """Whether a statement writes, locks rows in order to write them, or calls a function that may do either."""
+    return effect_of(sql) is not Effect.NONE
+
+
+def changed_no_rows(sql: object, result: object) -> bool:
+    """Whether `result` is a PostgreSQL command tag which shows that all of `sql` had no effect."""
+    return type(result) is str and result in _NO_ROWS and _ONE_CHANGE.fullmatch(str(sql)) is not None
+
+
+def _code_of(sql: object) -> str:
+    """The text of a statement without its comments, string literals and quoted names."""
     if isinstance(sql, bytes):
         sql = sql.decode(errors="replace")
     elif hasattr(sql, "as_string"):
         # Rendering may need a connection. The keywords are in the parts that are plain SQL.
         parts = re.findall(r"""\bSQL\((['"])(.*?)(?<!\\)\1\)""", repr(sql))
         sql = " _ ".join(text.replace("\\n", "\n").replace("\\t", " ") for _, text in parts)
-    return _WRITE.search(_NOT_CODE.sub(" ", str(sql))) is not None
-
-
-def may_write(sql: object) -> bool:
-    """Whether a statement writes, locks rows in order to write them, or calls a function that may do either."""
-    if is_write(sql):
-        return True
-    code = _NOT_CODE.sub(" ", str(sql))
-    return _LOCKS_ROWS.search(code) is not None or _CALLS_FUNCTION.match(code) is not None
-
-
-def changed_no_rows(sql: object, result: object) -> bool:
-    """Whether `result` is a PostgreSQL command tag which shows that all of `sql` had no effect."""
-    return type(result) is str and result in _NO_ROWS and _ONE_CHANGE.fullmatch(str(sql)) is not None
+    return _NOT_CODE.sub(" ", str(sql))

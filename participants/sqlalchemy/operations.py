@@ -17,7 +17,7 @@ from sqlalchemy.pool import NullPool
 from sqlalchemy.util import greenlet_spawn
 
 from ..calls.rollbacks import RollbackGuard
-from ..calls.write_recognition import may_write
+from ..calls.write_recognition import Effect, effect_of
 from ..operations import Refuse
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
 from .session_block import NESTED, BranchSession, Savepoints, SessionBlock
@@ -130,20 +130,21 @@ class AsyncpgConnection:
             return _NestedStatement(self.block, nested[1], nested[2])
         self.block.guard.enter()
         prepared = await decoding_json(self._connection, partial(self._branch.prepare, query, name=name))
-        return _WritingStatement(prepared, self.block.guard) if may_write(query) else prepared
+        effect = effect_of(query)
+        return prepared if effect is Effect.NONE else _WritingStatement(prepared, self.block.guard, effect)
 
 
 class _WritingStatement:
     """Reports each run of a statement that may write. SQLAlchemy caches it, so the branch only sees the first."""
 
-    def __init__(self, prepared: ColumnDecoder | CodecDecoder, guard: RollbackGuard) -> None:
-        self._prepared, self._guard = prepared, guard
+    def __init__(self, prepared: ColumnDecoder | CodecDecoder, guard: RollbackGuard, effect: Effect) -> None:
+        self._prepared, self._guard, self._effect = prepared, guard, effect
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._prepared, name)
 
     async def fetch(self, *arguments: Any) -> Any:
-        self._guard.note_write()
+        self._guard.note_write(is_certain=self._effect is Effect.WRITE)
         return await self._prepared.fetch(*arguments)
 
 

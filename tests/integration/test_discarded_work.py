@@ -10,6 +10,7 @@ import pytest
 from sqlalchemy import text
 
 from outlast import Refuse
+from outlast.participants.calls import running
 from outlast.participants.postgres.savepoints import Savepoints
 from tests.support.accounts import Account
 from tests.support.mariadb_bench import bench as mariadb_bench
@@ -47,6 +48,13 @@ async def outcome(bench, function, role="operation"):
     return reason and reason.partition(":")[0], 100 - await bench.balance("ann")
 
 
+@pytest.fixture
+def alarms(caplog, monkeypatch):
+    """Returns the alarms that have been logged so far."""
+    monkeypatch.setattr(running, "_alarmed_s", {})
+    return lambda: [each for each in caplog.messages if each.startswith("ALARM")]
+
+
 # ------------------------------------------------------------------------------------------------- tasks and threads
 
 
@@ -56,6 +64,10 @@ async def pay(branch):
 
 async def pay_on_the_connection(branch):
     await branch.connection.execute(PAY)
+
+
+async def pay_by_keyword(branch):
+    await branch.execute(query=PAY)
 
 
 async def copy_rows(branch):
@@ -78,6 +90,15 @@ async def publish(branch):
 
 async def lock(branch):
     await branch.fetch("SELECT * FROM account FOR UPDATE")
+
+
+async def lock_in_a_session(branch):
+    async with branch.session() as session:
+        await session.get(Account, "ann", with_for_update=True)
+
+
+async def call_a_function(branch):
+    await branch.fetchval("SELECT lower('A')")
 
 
 async def read(branch):
@@ -131,11 +152,35 @@ async def overlap(block, work, error=LookupError):
         pay_in_a_session,
         pay_and_update_nothing,
         publish,
-        lock,
+        pay_by_keyword,
     ],
 )
 async def test_a_rollback_that_undoes_the_work_of_another_task_is_refused(bench, block, work):
     assert await outcome(bench, lambda branch: overlap(getattr(branch, block)(), work(branch))) == ("work_discarded", 0)
+
+
+@on("postgres")
+@pytest.mark.parametrize("work", [lock, lock_in_a_session, call_a_function])
+async def test_a_rollback_that_may_have_undone_no_write_only_raises_an_alarm(bench, alarms, work):
+    async def function(branch):
+        await overlap(branch.transaction(), work(branch))
+        await pay(branch)
+
+    with running.recorded_alarms() as rehearsal_failures:
+        assert await outcome(bench, function) == (None, 1)
+    [alarm] = alarms()
+    assert "may have lost work, because it rolled back a branch.transaction() block" in alarm
+    assert not rehearsal_failures
+
+
+@on("postgres")
+async def test_a_lost_lock_does_not_hide_a_lost_write(bench, alarms):
+    async def lock_and_pay(branch):
+        for work in (lock, pay, lock):
+            await work(branch)
+
+    assert await outcome(bench, lambda b: overlap(b.transaction(), lock_and_pay(b))) == ("work_discarded", 0)
+    assert not alarms()
 
 
 @on("postgres")
@@ -168,12 +213,13 @@ async def test_a_statement_that_a_session_has_cached_counts_as_work(bench):
         (pay, Refuse("poor"), ("poor", 0)),
     ],
 )
-async def test_tasks_may_overlap_if_nothing_is_lost(bench, work, error, expected):
+async def test_tasks_may_overlap_if_nothing_is_lost(bench, alarms, work, error, expected):
     async def function(branch):
         await pay(branch)
         await overlap(branch.transaction(), work(branch), error)
 
     assert await outcome(bench, function) == expected
+    assert not alarms()
 
 
 @on("postgres")
@@ -241,11 +287,10 @@ async def test_a_write_counts_before_its_task_has_seen_the_result(bench, monkeyp
 
     async def function(branch):
         monkeypatch.setattr(Savepoints, "run", run_and_stall)
-        generator = async_generator_in(branch.transaction())
-        await anext(generator)
-        payment = asyncio.create_task(pay(branch))
-        await written.wait()
-        await generator.aclose()
+        async with aclosing(async_generator_in(branch.transaction())) as generator:
+            await anext(generator)
+            payment = asyncio.create_task(pay(branch))
+            await written.wait()
         rolled_back.set()
         await payment
 
@@ -350,21 +395,123 @@ async def test_closing_an_async_generator_must_not_lose_work(bench, block, work,
     assert await outcome(bench, function) == expected
 
 
-@on("postgres", "mariadb")
-async def test_an_async_generator_that_is_left_to_the_event_loop_must_not_lose_work(bench):
-    closed = asyncio.Event()
+async def get_session(branch, closed):
+    try:
+        async with branch.session() as session:
+            yield session
+    finally:
+        closed.set()
 
-    async def get_session(branch):
+
+async def forward(generator):
+    async for each in generator:
+        yield each
+
+
+async def add(session):
+    session.add(Account(name="zoe", balance=1))
+
+
+async def write(session):
+    await session.execute(text(PAY))
+
+
+async def breaks(sessions, use):
+    async for session in sessions():
+        await use(session)
+        break
+
+
+async def returns(sessions, use):
+    async for session in sessions():
+        await use(session)
+        return
+
+
+async def breaks_out_of_a_wrapper(sessions, use):
+    await breaks(lambda: forward(sessions()), use)
+
+
+async def closes_a_wrapper(sessions, use):
+    async with aclosing(forward(sessions())) as generator:
+        await use(await anext(generator))
+
+
+async def raises(sessions, use):
+    with suppress(LookupError):
+        async for session in sessions():
+            await use(session)
+            raise LookupError
+
+
+async def calls_a_helper_that_raises(sessions, use):
+    async def helper(session):
+        await use(session)
+        raise LookupError
+
+    with suppress(LookupError):
+        async for session in forward(sessions()):
+            await helper(session)
+
+
+async def raises_and_closes(sessions, use):
+    generator = sessions()
+    try:
+        await use(await anext(generator))
+        raise LookupError
+    except LookupError:
+        await generator.aclose()
+
+
+def using_a_generator(loop, use):
+    """An operation that pays once, and then runs `loop` over a generator that is closed before its end."""
+
+    async def function(branch):
+        closed = asyncio.Event()
+        await pay(branch)
+        await loop(lambda: get_session(branch, closed), use)
+        await closed.wait()
+
+    return function
+
+
+@on("postgres", "mariadb")
+@pytest.mark.parametrize("loop", [breaks, returns, breaks_out_of_a_wrapper, closes_a_wrapper])
+@pytest.mark.parametrize("use", [add, write])
+async def test_leaving_an_async_generator_must_not_lose_work(bench, loop, use):
+    assert await outcome(bench, using_a_generator(loop, use)) == ("work_discarded", 0)
+
+
+@pytest.mark.parametrize(
+    ("bench", "use"),
+    [("postgres", add), ("postgres", write), ("mariadb", add)],  # MariaDB cannot roll back a write on its own
+    indirect=["bench"],
+)
+@pytest.mark.parametrize("loop", [raises, calls_a_helper_that_raises, raises_and_closes])
+async def test_an_exception_may_roll_back_an_async_generator_as_in_earlier_releases(bench, alarms, loop, use):
+    assert await outcome(bench, using_a_generator(loop, use)) == (None, 1)
+    [alarm] = alarms()
+    assert "may have lost work, because it closed a generator" in alarm
+
+
+@on("postgres")
+async def test_writes_after_an_async_generator_was_dropped_must_not_be_lost(bench):
+    may_close, closed = asyncio.Event(), asyncio.Event()
+
+    async def closes_slowly(branch):
         try:
-            async with branch.session() as session:
-                yield session
+            async with branch.transaction():
+                try:
+                    yield
+                finally:
+                    await may_close.wait()
         finally:
             closed.set()
 
     async def function(branch):
-        async for session in get_session(branch):
-            session.add(Account(name="zoe", balance=1))
-            break
+        await anext(closes_slowly(branch))
+        await pay(branch)
+        may_close.set()
         await closed.wait()
 
     assert await outcome(bench, function) == ("work_discarded", 0)
