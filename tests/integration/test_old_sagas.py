@@ -6,7 +6,6 @@
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from typing import Any, Final
 
 import pytest
@@ -19,7 +18,7 @@ from outlast.coordinator.protocol.transaction import Decision, StepKind
 from outlast.participants.server import start
 from outlast.participants.sqlite import SqliteBranch, SqliteManager
 from tests.support.clocks import FakeClock
-from tests.support.nodes import QUICK, configs, running
+from tests.support.nodes import configs, running
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.tools
@@ -72,7 +71,7 @@ async def test_a_saga_open_for_two_days_does_not_block_pruning(tmp_path: Any) ->
     async def rows() -> dict[str, int]:
         return {table: await ask(f"SELECT count(*) FROM {table}") for table in ("outlast_branch", "outlast_step")}
 
-    config = configs(timing=replace(QUICK, participant_queue_s=60.0))[0]
+    config = configs()[0]
     try:
         async with running(config, clock=clock) as node:
             await node.register("shop", shop.url, batch=True)

@@ -4,7 +4,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,9 +22,16 @@ from outlast.coordinator.protocol.messages import USER_AGENT
 from tests.support.waiting import eventually
 
 QUICK = Timing(
-    backoff_min_s=0.005, backoff_max_s=0.05, participant_timeout_s=2.0, connect_timeout_s=10.0, housekeeping_s=0.02
+    backoff_min_s=0.005,
+    backoff_max_s=0.05,
+    participant_timeout_s=2.0,
+    connect_timeout_s=10.0,
+    housekeeping_s=0.02,
+    participant_queue_s=60.0,  # a stall of the machine must not look like an overloaded participant
 )
 """Tests wait for conditions; these make them come true soon."""
+
+DETECTS_BACKLOG = replace(QUICK, participant_queue_s=Timing().participant_queue_s)
 
 
 @dataclass(frozen=True, slots=True)

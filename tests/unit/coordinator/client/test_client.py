@@ -38,6 +38,7 @@ from outlast.coordinator.client import (
     TransactionResult,
     Unavailable,
 )
+from outlast.coordinator.client.sender import Failed, NodeResponse
 from outlast.coordinator.config import Limits
 from outlast.participants.server import Participant as Server
 from tests.support.certificates import Pki, acceptor
@@ -48,6 +49,7 @@ from tests.support.participants import Heard, ScriptedParticipant, hang, honest,
 from tests.support.pauses import timeless
 from tests.support.scripted_nodes import GID, OK, each, problem, scripted_nodes, transaction
 from tests.support.waiting import eventually
+from tests.unit.coordinator.client import virtual_nodes
 
 TOKEN = "a-token-of-enough-length"
 
@@ -369,22 +371,33 @@ async def test_no_reachable_node_raises_unavailable() -> None:
 )
 async def test_a_possibly_applied_request_raises_outcome_unknown(raw: bytes | None) -> None:
     async with scripted_nodes(each(raw, problem(503, "no_leader"))) as nodes, nodes.client() as client:
+        timeless(client)
         with pytest.raises(OutcomeUnknown, match="may have been done") as caught:
-            await client.submit([Branch("stock")], timeout_s=0.01, patience_s=0.2, key="k")
+            await client.submit([Branch("stock")], timeout_s=0.01, key="k")
         assert isinstance(caught.value, Indefinite)
         assert caught.value.key == "k"
         # A question changes nothing, whoever heard it.
         with pytest.raises(Unavailable):
-            await client.get(GID, patience_s=0.1)
+            await client.get(GID)
 
 
-async def test_a_final_timeout_does_not_hide_an_earlier_error() -> None:
+def test_a_final_timeout_does_not_hide_an_earlier_error() -> None:
     """A node that has no leader waits for one before it says so, and the last try may have less time than that."""
-    async with scripted_nodes(each(problem(503, "no_leader"), hang)) as nodes, nodes.client() as client:
-        with pytest.raises(
-            OutcomeUnknown, match=r"did not answer within .* a node had responded earlier: D; it may have"
-        ):
-            await client.submit([Branch("stock")], timeout_s=0.01, patience_s=0.2)
+    responses = [virtual_nodes.problem(503, "no_leader")]
+
+    async def send(*request: Any) -> NodeResponse:
+        if responses:
+            return responses.pop()
+        await asyncio.sleep(request[-1])  # the time limit
+        raise Failed("no answer", done=True)
+
+    async def main() -> None:
+        async with Client(["http://127.0.0.1:1"], patience_s=0.2) as client:
+            client._sender.send = send  # type: ignore[method-assign]
+            with pytest.raises(OutcomeUnknown, match="no answer; a node had responded earlier: no_leader; it may have"):
+                await client.submit([Branch("stock")], timeout_s=0.01)
+
+    virtual_nodes.virtually(main())
 
 
 @pytest.mark.parametrize("code", ["no_leader", "shutting_down", "too_many_connections"])

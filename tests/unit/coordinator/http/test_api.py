@@ -26,7 +26,7 @@ from outlast.coordinator.reading.json_text import MAX_NESTING, nested_too_deeply
 from outlast.participants.server import Participant
 from tests.support.clocks import FakeClock
 from tests.support.logs import Replicas
-from tests.support.nodes import Reply, RunningNode, configs, expire, running
+from tests.support.nodes import DETECTS_BACKLOG, Reply, RunningNode, configs, expire, running
 from tests.support.participants import ScriptedParticipant, hang, honest, http, on, refusing, saying
 from tests.support.waiting import eventually
 
@@ -901,7 +901,7 @@ async def test_a_stalled_participant_gets_few_new_transactions(
 ) -> None:
     """Others would hold their locks for it, and wait for nothing."""
     scripted.rule = on("prepare", hang)
-    async with running() as node:
+    async with running(configs(timing=DETECTS_BACKLOG)[0]) as node:
         await node.register("slow", scripted.url)
         await node.register("quick", null.url)
         replies = []

@@ -500,7 +500,10 @@ async def test_a_whole_url_in_the_request_line_is_passed_on_as_a_path() -> None:
         assert json.loads(answer.partition(b"\r\n\r\n")[2]) == {"participants": []}
 
 
-async def test_waiting_requests_leave_nothing_behind(replicas: Replicas, follower: RunningNode, leader: Leader) -> None:
+async def test_waiting_requests_leave_nothing_behind(
+    replicas: Replicas, follower: RunningNode, leader: Leader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("outlast.coordinator.http.relay.LEADER_PATIENCE_S", 100.0)
     asking = [asyncio.create_task(follower.call("POST", "/v1/transactions", BODY)) for _ in range(20)]
     driver = follower.node.driver
     await eventually(lambda: len(driver.waiters._leadership) == 20)

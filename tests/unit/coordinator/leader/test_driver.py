@@ -1,7 +1,6 @@
 """The driver: a leader finishes every transaction, and a deposed leader stops acting."""
 
 import asyncio
-import dataclasses
 import tracemalloc
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, cast
@@ -45,7 +44,7 @@ from outlast.coordinator.protocol.two_phase import TwoPhaseCommit
 from outlast.participants.server import Participant
 from tests.support.clocks import FakeClock
 from tests.support.logs import Replicas
-from tests.support.nodes import QUICK, RunningNode, configs, expire, running
+from tests.support.nodes import RunningNode, configs, expire, running
 from tests.support.participants import Heard, ScriptedParticipant, batch, hang, honest, http, on, refusing, saying
 from tests.support.waiting import eventually, turns
 from tests.unit.coordinator.leader.led import NODES, Led, on_hand
@@ -164,12 +163,26 @@ async def test_a_refusal_aborts_the_prepared_ones_and_not_the_refused(node: Runn
         await server.stop()
 
 
-async def times_out(node: RunningNode, odd: ScriptedParticipant) -> str:
+async def bad_answer_noted(node: RunningNode, name: str, gid: str) -> None:
+    await eventually(lambda: node.node.driver.delivery.channels.trouble_of(name, gid, name))
+
+
+async def expires_after_a_bad_answer(node: RunningNode, name: str) -> str:
+    """Submits a transaction, and lets its deadline pass once the participant has answered badly. Returns its gid."""
+    gid = str((await node.submit(name, timeout_s=60, wait="none")).json["gid"])
+    await bad_answer_noted(node, name, gid)
+    expire(node, gid)
+    return gid
+
+
+async def times_out(node: RunningNode, odd: ScriptedParticipant, *, answers: bool = False) -> str:
     """A transaction that "stock" votes for, and "odd" is asked for, until its deadline is over; its gid."""
     asked = len(odd.heard)
     gid = str((await node.submit("stock", "odd", timeout_s=60, wait="none")).json["gid"])
     await eventually(lambda: "stock" in node.node.driver.tally(gid).votes)
     await eventually(lambda: len(odd.heard) > asked)
+    if answers:
+        await bad_answer_noted(node, "odd", gid)
     expire(node, gid)
     return gid
 
@@ -242,7 +255,7 @@ async def test_a_contradiction_is_kept_shown_and_never_an_ack(node: RunningNode,
 async def test_a_stale_epoch_is_no_vote(node: RunningNode, scripted: ScriptedParticipant) -> None:
     scripted.rule = on("prepare", saying({"code": "stale_epoch", "epoch": 99}, status=409))
     await node.register("ahead", scripted.url)
-    gid = (await node.submit("ahead", timeout_s=0.1)).json["gid"]
+    gid = await expires_after_a_bad_answer(node, "ahead")
     await eventually(lambda: not node.node.ledger.unfinished)
     txn = await node.show(gid)
     why = "it has heard from epoch 99 of a cluster with this name, but this node is at epoch 1"
@@ -286,7 +299,7 @@ async def test_an_invalid_answer_to_a_prepare_aborts_only_its_transaction_at_the
     )
     await node.register("odd", scripted.url, batch=batch)
     await node.register("stock", null.url)
-    gid = await times_out(node, scripted)
+    gid = await times_out(node, scripted, answers=bool(why))
     await node.call("GET", f"/v1/transactions/{gid}?wait=decided")
     txn = await node.show(gid)
     assert txn["decision"] == "abort"
@@ -302,7 +315,7 @@ async def test_an_invalid_answer_to_a_prepare_aborts_only_its_transaction_at_the
 async def test_a_committed_answer_to_a_prepare_is_no_vote(node: RunningNode, scripted: ScriptedParticipant) -> None:
     scripted.rule = on("prepare", saying({"state": "committed"}))
     await node.register("eager", scripted.url)
-    gid = (await node.submit("eager", timeout_s=0.1)).json["gid"]
+    gid = await expires_after_a_bad_answer(node, "eager")
     await eventually(lambda: not node.node.ledger.unfinished)
     txn = await node.show(gid)
     assert (txn["state"], txn["reason"]) == (
@@ -333,7 +346,7 @@ async def test_a_dead_participant_never_delays_a_healthy_one(null: Participant, 
     scripted.rule = hang
     gone = ScriptedParticipant()
     # None of them is refused because this machine stood still.
-    async with running(configs(timing=dataclasses.replace(QUICK, participant_queue_s=60.0))[0]) as node:
+    async with running() as node:
         await node.register("hanging", scripted.url)
         await node.register("gone", gone.url)
         await node.register("quick", null.url)

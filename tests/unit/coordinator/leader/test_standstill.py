@@ -25,7 +25,7 @@ from outlast.coordinator.protocol.transaction import Decision
 from outlast.coordinator.serving import large_work
 from outlast.coordinator.wire import JSON_TYPE, MSGPACK_TYPE
 from outlast.participants.server import Participant
-from tests.support.nodes import QUICK, RunningNode, configs, running
+from tests.support.nodes import DETECTS_BACKLOG, QUICK, RunningNode, configs, running
 from tests.support.standstill import watched
 from tests.support.waiting import eventually
 
@@ -48,7 +48,7 @@ async def many_in_flight(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Runni
     """A leader of many undecided transactions; none of its participants answers."""
     monkeypatch.setattr(ParticipantRequests, "ask", silence)
     limits = Limits(max_owed_per_participant=2 * IN_FLIGHT, max_in_flight=2 * IN_FLIGHT)
-    async with running(configs(limits=limits)[0]) as node:
+    async with running(configs(limits=limits, timing=DETECTS_BACKLOG)[0]) as node:
 
         async def log(entries: list[Entry]) -> None:
             header = Header(epoch=1, at=int(time.time() * 1000))
@@ -233,7 +233,7 @@ async def pause_of_results(monkeypatch: pytest.MonkeyPatch) -> int:
         return 200, MSGPACK_TYPE, b"\xdc" + messages.to_bytes(2, "big") + msgpack.packb(answer) * messages
 
     monkeypatch.setattr(Connections, "post", answers)
-    patient = replace(QUICK, participant_queue_s=60.0, participant_timeout_s=300.0)
+    patient = replace(QUICK, participant_timeout_s=300.0)
     async with running(configs(timing=patient)[0]) as node:
         await node.register("stock", "http://silent.invalid", batch=True)
         most = node.node.config.limits.max_batch

@@ -568,7 +568,8 @@ async def test_connections_are_limited_and_existing_clients_are_served(
 async def test_a_client_without_a_first_request_is_disconnected(kind: str, half: bytes) -> None:
     async with limited(kind, first_request_s=0.05) as port, connected(port) as line:
         line.writer.write(half)
-        assert await line.ended()
+        with suppress(ConnectionResetError):  # the time ran out before the server had read these bytes
+            assert await line.ended()
 
 
 @both

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from outlast.coordinator.protocol.messages import Abort, Acked, Commit, Pending, Prepare, Prepared, Refused
 from outlast.participants.null import NullManager
+from tests.support.clocks import time_by_turns
 from tests.unit.participants.server.intakes import DEADLINE_S, Still, new_intake, say, standing_still, told, until
 
 # ------------------------------------------------------------------------------------------------ what goes first
@@ -98,8 +99,9 @@ async def test_expired_prepares_make_room_for_others():
     manager = Still()
     intake = new_intake(manager, working_limit=3, waiting_limit=8, batch_items_limit=8)
     first = await standing_still(manager, intake)
-    old = [say(intake, Prepare, number, deadline_ms=20) for number in (5, 6)]
-    assert await told(say(intake, Prepare, 7)) == [Pending]
+    async with time_by_turns():
+        old = [say(intake, Prepare, number, deadline_ms=20) for number in (5, 6)]
+        assert await told(say(intake, Prepare, 7)) == [Pending]
     await asyncio.sleep(0.06)
     new = [say(intake, Prepare, number) for number in (8, 9)]
     assert await told(*old) == [Pending, Pending], "while the manager still stands still"
