@@ -22,6 +22,7 @@
     rollbacks            notices when the rollback of a block undoes other code's work
     write_history        records which blocks each write was made in
     generator_exit       tells whether a generator is being closed
+    dropped_generators   waits for the cleanup of an async generator that was dropped inside a block
     commit_hooks         runs callbacks after a function's transaction has committed
     outside_writes       sees writes through Django and SQLAlchemy that bypass the branch
     write_recognition    tells from the text of a statement whether it writes

@@ -11,6 +11,7 @@
     leaves a task that may or may not use the branch              waits briefly; a later use raises an alarm
     never awaits a statement, or a coroutine holding the branch   not_awaited
     does the same in a thread to which it has handed the branch   not_awaited
+    drops an async generator that holds a block                   waits until the event loop has closed it
     never enters or never leaves a block                          not_entered
     runs two statements at once                                   concurrent_statements
     rolls back a block, and with it the writes of other code      work_discarded, or an alarm (see `rollbacks`)
@@ -43,7 +44,7 @@ from .references import (
 )
 from .rollbacks import report_losses
 from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
-from .threaded import NEEDS_THE_LOOP, ThreadedCall, no_thread
+from .threaded import NEEDS_THE_LOOP, ThreadedCall, awaited_after_thread, no_thread
 from .tracking import not_entered, with_of
 
 _CANCEL_WITHIN_S: Final = 1.0
@@ -125,16 +126,21 @@ class Call(NamedTuple):
             else:
                 value = await self._in_thread(call, self.placement, deadline_s)
                 if call.in_thread and not inspect.isawaitable(value):
+                    await call.generators.wait()
                     if call.tree.has_tasks:  # a helper that was called with `branch.run` has created them
                         call.tasks.discard(call.task)
                         await wait_for_tasks(call, value, deadline_s)
                     _require_complete(call, value)
                     return value
+                if call.in_thread and not self.placement.is_declared:
+                    value = awaited_after_thread(value, call.name, self.placement)
                 call.in_thread = False
             if inspect.isawaitable(value):
                 value = await value
             while type(value) is CoroutineType:  # `return branch.execute(...)` in an `async def`
                 value = await value
+            if call.generators.closing:
+                await call.generators.wait()
             call.tasks.discard(call.task)
             # Searching all tasks is slow, and needless unless something new refers to the branch.
             if call.tasks or call.unstarted or call.lent or sys.getrefcount(call.branch) != references:

@@ -5,15 +5,15 @@ difference matters, because a caller that raises wants its work rolled back, and
 """
 
 import inspect
-import math
 import sys
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, closing
 from contextvars import ContextVar
 from dis import opmap
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, cast
 
+from .dropped_generators import Drop, current_drop
 from .running import current_call
 
 _CLOSING_CODE: Final = (closing.__exit__.__code__, aclosing.__aexit__.__code__)
@@ -24,26 +24,27 @@ _DROPS_ITERATOR: Final = frozenset(opmap[name] for name in ("POP_TOP", "POP_ITER
 sent_by_closing_generator: Final = ContextVar("outlast_sent_by_closing_generator", default=False)
 """Set while the event loop does work for a thread in which `is_closing_generator` was true."""
 
-_wanted_from: Final[ContextVar[float]] = ContextVar("outlast_wanted_from", default=math.inf)
-"""The result of `wanted_from`, in the task with which the event loop closes a dropped async generator."""
-
 
 def is_closing_generator() -> bool:
     """Whether a generator is being closed, unless the cause is known to be an exception in its caller."""
-    if not isinstance(sys.exception(), GeneratorExit):
+    error = sys.exception()
+    if error is None and current_drop.get() is not None:
+        return True  # after a failed `await`, Python hides the exceptions that the awaiting frames are handling
+    if not isinstance(error, GeneratorExit):
         return sent_by_closing_generator.get()
-    return _closing_frame() is None or _is_closed_without_error()
+    return _cause_of_closing() in (None, GeneratorExit)
 
 
-def wanted_from() -> float:
-    """The position in the write history from which the caller of the closing generator certainly wants its writes.
+def is_left_on_purpose() -> bool:
+    """Whether the caller of the closing generator has stopped iterating without an exception.
 
-    A plain generator's caller is assumed to want all of them. That assumption is not made for an async generator,
-    because programs for version 0.2.0 may rely on an exception to roll back its block.
+    A plain generator's caller is assumed to have done so. That assumption is not made for an async generator, because
+    programs for version 0.2.0 may rely on an exception to roll back its block.
     """
-    call = current_call.get()
-    is_plain = sent_by_closing_generator.get() or call is None or call.task is None
-    return 0 if is_plain or _is_closed_without_error() else _wanted_from.get()
+    call, drop = current_call.get(), current_drop.get()
+    if sent_by_closing_generator.get() or call is None or call.task is None:
+        return True
+    return _cause_of_closing() is None or (drop is not None and drop.has_left_loop)
 
 
 def watch_dropped_generators() -> None:
@@ -61,16 +62,18 @@ class _RecordingFinalizer:
 
     def __call__(self, generator: AsyncGenerator[Any, Any]) -> None:
         call = current_call.get()
-        if call is None or not call.history.position:
+        if call is None or not call.generators.has_entered_block(generator):
             self._finalizer(generator)
             return
-        has_left_loop = _is_leaving_loop(inspect.currentframe()) or _is_closed_without_error()
-        # Even after an exception, the caller wants the writes that it makes from now on.
-        token = _wanted_from.set(min(0 if has_left_loop else call.history.mark(), _wanted_from.get()))
+        has_left_loop = _is_leaving_loop(inspect.currentframe()) or _cause_of_closing() is None
+        # A generator that is dropped by the cleanup of another one is closed for the same reason.
+        drop = current_drop.get() or Drop(has_left_loop, call.history.mark())
+        call.generators.closing.append((generator, drop))
+        token = current_drop.set(drop)
         try:
             self._finalizer(generator)
         finally:
-            _wanted_from.reset(token)
+            current_drop.reset(token)
 
 
 def _is_leaving_loop(finalizer: FrameType | None) -> bool:
@@ -79,14 +82,11 @@ def _is_leaving_loop(finalizer: FrameType | None) -> bool:
     return caller is not None and caller.f_code.co_code[caller.f_lasti] in _DROPS_ITERATOR
 
 
-def _is_closed_without_error() -> bool:
-    """Whether `closing` or `aclosing` is closing a generator, and its block has raised no exception."""
-    frame = _closing_frame()
-    return frame is not None and frame.f_locals["exc_info"][0] in (None, GeneratorExit)
-
-
-def _closing_frame() -> FrameType | None:
+def _cause_of_closing() -> type[BaseException] | None:
+    """The caller's exception, which only `closing` and `aclosing` know. None: it has none. `GeneratorExit`: unknown."""
     frame = inspect.currentframe()
-    while frame is not None and frame.f_code not in _CLOSING_CODE:
+    while frame is not None:
+        if frame.f_code in _CLOSING_CODE and (kind := frame.f_locals["exc_info"][0]) is not GeneratorExit:
+            return cast("type[BaseException] | None", kind)
         frame = frame.f_back
-    return frame
+    return GeneratorExit

@@ -11,14 +11,19 @@ harmless, for example because it only released a row lock, the call succeeds and
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, TypeVar
 
-from .generator_exit import is_closing_generator, wanted_from
+from .dropped_generators import current_drop
+from .generator_exit import is_closing_generator, is_left_on_purpose
 from .left_tasks import is_queue_worker
 from .running import RunningCall, call_of, current_call
 from .task_tree import AnyTask
 from .write_history import Block, Blocks, Writes, entered_blocks
-from .write_recognition import Effect, changed_no_rows, effect_of
+from .write_recognition import Effect, effect_of, effect_with_result
+
+_T = TypeVar("_T")
 
 _LOST_BY_GENERATOR: Final = (
     "closed a generator before its end, which rolled back the work in the generator's {name}() block: decorate the"
@@ -34,16 +39,29 @@ async def run_noted(
     call: RunningCall, method: Callable[..., Awaitable[Any]], arguments: tuple[Any, ...], options: dict[str, Any]
 ) -> Any:
     """Runs a method of the branch that takes SQL, and records the statement unless it is known to change nothing."""
-    history = call.history
     sql = arguments[0] if arguments else options.get("query", options.get("sql"))
-    if not history.position or (effect := effect_of(sql)) is Effect.NONE:
+    if not call.history.position or (effect := effect_of(sql)) is Effect.NONE:
         return await method(call.branch, *arguments, **options)
+    if method.__name__ == "prepare":  # the statement may run later, where Outlast does not see it
+        effect = Effect.POSSIBLE_WRITE
+    return await _run_write(call, effect, method(call.branch, *arguments, **options), partial(effect_with_result, sql))
+
+
+async def _run_write(
+    call: RunningCall, effect: Effect, statement: Awaitable[_T], effect_given: Callable[[_T], Effect | None]
+) -> _T:
+    """Awaits and records a statement. effect_given: returns the actual effect, if the result shows a smaller one."""
+    history = call.history
     history.settle()
     history.running = Writes(history.position, _running_blocks(call), effect is Effect.WRITE)
     try:
-        result = await method(call.branch, *arguments, **options)
-        if changed_no_rows(sql, result):
-            history.running = None
+        result = await statement
+    except Exception:
+        history.running = None  # the caller sees the error
+        raise
+    else:
+        if history.running is not None and (actual := effect_given(result)) is not None:
+            history.running = None if actual is Effect.NONE else history.running._replace(is_certain=False)
         return result
     finally:
         history.settle()
@@ -72,6 +90,13 @@ def report_losses(call: RunningCall) -> None:
     if losses and call.mistake is None:
         # Not `alarm`, which would also fail the rehearsal of a correct program.
         call.log_alarm(f"may have lost work, because it {losses[0][0]}", is_loss=True)
+
+
+def _is_wanted_by_generator_caller(writes: Writes) -> bool:
+    """Whether it is wrong for the cleanup of a generator to roll back `writes`, even if an exception has caused it."""
+    drop = current_drop.get()
+    # No program can rely on a rollback of later writes, or on one that races with the caller's next statement.
+    return is_left_on_purpose() or (drop is not None and (writes.position >= drop.position or drop.is_awaited))
 
 
 def _running_blocks(call: RunningCall) -> Blocks | None:
@@ -109,16 +134,35 @@ class RollbackGuard:
         """Call this when the block's body has ended."""
         self._block.is_left = True
 
-    def note_write(self, *, is_certain: bool) -> None:
-        """Records a change that is made through the block's session, which any task may use."""
+    async def run_write(
+        self, effect: Effect, statement: Awaitable[_T], effect_given: Callable[[_T], Effect | None]
+    ) -> _T:
+        """Awaits and records a statement of the block's session, which any task may use."""
         self.enter()
-        note_write(self._branch, is_certain=is_certain)
+        call = call_of(self._branch)
+        return await (statement if call is None else _run_write(call, effect, statement, effect_given))
 
     def note_discarded_changes(self) -> None:
         """Records that the block's session discards changes that it has not flushed."""
-        if is_closing_generator():
-            # The rollback at the end of the block finds this write, and reports it.
-            self.note_write(is_certain=wanted_from() == 0)
+        call = call_of(self._branch)
+        if call is not None and is_closing_generator():
+            self.enter()
+            loss = _LOST_BY_GENERATOR.format(name=self._name)
+            call.history.add(Writes(call.history.position, _running_blocks(call), is_left_on_purpose(), loss))
+
+    async def roll_back(
+        self, position: int, undo: Callable[[], Awaitable[None]], keep: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Rolls back to one of the block's savepoints with `undo`, unless the work must be kept with `keep`."""
+        drop = current_drop.get()
+        # If the function leaves a generator's loop and goes on right away, version 0.2.0 commits the block's writes,
+        # because the rollback comes too late. Programs rely on that.
+        is_too_late = drop is not None and drop.has_left_loop and drop.is_awaited
+        if is_too_late and self._block.is_left and is_closing_generator():
+            with suppress(Exception):  # a statement has failed, so only a rollback lets the transaction continue
+                return await keep()
+        self.note_rollback(position)
+        return await undo()
 
     def note_savepoint(self) -> int:
         """Records a savepoint that the block has just set, and returns its position."""
@@ -126,6 +170,7 @@ class RollbackGuard:
         call = call_of(self._branch)
         if call is None:
             return 0
+        call.generators.note_block()
         self._opener = self._opener or _task_of(call)
         if call.tree.has_tasks:
             self._adopt_workers(call)
@@ -142,7 +187,7 @@ class RollbackGuard:
         for writes in call.history.roll_back(position):
             is_foreign = writes.blocks is not None and self._block not in writes.blocks and not has_moved
             if is_accidental:
-                loss, is_wanted = _LOST_BY_GENERATOR, is_foreign or writes.position >= wanted_from()
+                loss, is_wanted = _LOST_BY_GENERATOR, is_foreign or _is_wanted_by_generator_caller(writes)
             elif is_foreign:
                 loss, is_wanted = _LOST_BY_OVERLAP, True
             else:

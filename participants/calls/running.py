@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from enum import Enum, auto
 from typing import Any, Final
 
+from .dropped_generators import DroppedGenerators
 from .new_tasks import FollowedTasks
 from .outcomes import Refuse
 from .task_tree import TaskTree
@@ -51,6 +52,7 @@ class RunningCall:
         "elsewhere",
         "failed",
         "followed",
+        "generators",
         "history",
         "in_batch",
         "in_thread",
@@ -93,6 +95,7 @@ class RunningCall:
         """The task that runs the function, on an async branch."""
         self.tree = TaskTree()
         self.history = WriteHistory()
+        self.generators = DroppedGenerators()
         self.busy: asyncio.Task[Any] | None = None
         """The task whose statement is running."""
         self.tasks: set[asyncio.Task[Any]] = set()

@@ -1,7 +1,8 @@
 """Runs a plain function in a thread of the pool, with a synchronous branch and a copy of the caller's context.
 
 `placement` cannot see every use of asyncio. If a function fails for lack of a running loop before it has run any
-statement, it is called again on the loop, and stays there.
+statement, it is called again on the loop, and stays there. If it awaits the result of a statement that has already run,
+its branch is refused as retryable, and later calls run on the loop.
 """
 
 import asyncio
@@ -9,7 +10,7 @@ import logging
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Any, Final
@@ -25,7 +26,12 @@ _log = logging.getLogger(__name__)
 _NO_LOOP: Final = ("no running event loop", "no current event loop")
 """What asyncio's `RuntimeError` says in a thread without a loop."""
 
+_NOT_AWAITABLE: Final = ("an awaitable is required", "can't be used in 'await' expression", "can't be awaited")
+"""What a `TypeError` says if code awaits a plain value."""
+
 _FRAMES_SHOWN: Final = 20
+
+_MOVED: Final = "%s needs the event loop, and will run on it: define it with `async def`"
 
 NEEDS_THE_LOOP: Final = object()
 """Returned instead of a result: the function must be called on the loop."""
@@ -64,7 +70,7 @@ class ThreadedCall:
             raise
         if (value := job.result()) is NEEDS_THE_LOOP:
             self._placement.on_loop, self._call.in_thread, self._call.restarts = True, False, False
-            _log.warning("%s needs the event loop, and will run on it: define it with `async def`", self._call.name)
+            _log.warning(_MOVED, self._call.name)
         return value
 
     def _in_thread(self, function: Callable[[], Any]) -> Any:
@@ -81,6 +87,18 @@ class ThreadedCall:
             self._call.restarts = True
             traceback.clear_frames(error.__traceback__)
             return NEEDS_THE_LOOP
+
+
+async def awaited_after_thread(awaitable: Awaitable[Any], name: str, placement: Placement) -> Any:
+    """Awaits what the function `name` has returned from its thread, such as `with_timeout(branch.execute(...))`."""
+    try:
+        return await awaitable
+    except TypeError as error:
+        if not any(text in str(error) for text in _NOT_AWAITABLE):
+            raise
+        placement.on_loop = True
+        _log.warning(_MOVED, name)
+        raise Refuse(f"needs_event_loop: {name} ran in a thread; define it with `async def`", retryable=True) from error
 
 
 def report_stuck(what: str, thread: int | None) -> None:

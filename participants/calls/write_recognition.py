@@ -30,6 +30,7 @@ _CALLS_FUNCTION: Final = re.compile(
 """The usual ways to call a stored function: `SELECT transfer(...)` and `SELECT * FROM transfer(...)`."""
 
 _ONE_CHANGE: Final = re.compile(r"\s*(?:INSERT|UPDATE|DELETE)\b[^;]*;?\s*", re.IGNORECASE)
+_RETURNING: Final = re.compile(r"\bRETURNING\b", re.IGNORECASE)
 _NO_ROWS: Final = frozenset({"INSERT 0 0", "UPDATE 0", "DELETE 0"})
 
 
@@ -60,9 +61,18 @@ def may_write(sql: object) -> bool:
     return effect_of(sql) is not Effect.NONE
 
 
-def changed_no_rows(sql: object, result: object) -> bool:
-    """Whether `result` is a PostgreSQL command tag which shows that all of `sql` had no effect."""
-    return type(result) is str and result in _NO_ROWS and _ONE_CHANGE.fullmatch(str(sql)) is not None
+def effect_with_result(sql: object, result: object) -> Effect | None:
+    """The effect of a write whose result suggests that it has changed no rows, or else None.
+
+    result: a PostgreSQL command tag, or the rows, the first row or the first value that the statement has returned.
+    """
+    is_empty = result is None or (type(result) is list and not result)
+    if not (is_empty or (type(result) is str and result in _NO_ROWS)):
+        return None
+    code = _code_of(sql)
+    if _ONE_CHANGE.fullmatch(code) is None or (is_empty and _RETURNING.search(code) is None):
+        return None
+    return Effect.POSSIBLE_WRITE if result is None else Effect.NONE  # a row can return NULL
 
 
 def _code_of(sql: object) -> str:

@@ -14,6 +14,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from ..calls.rollbacks import RollbackGuard
@@ -126,8 +127,8 @@ class SavepointBlock(AbstractAsyncContextManager[None]):
     async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
         self._guard.leave()
         if kind is not None:
-            self._guard.note_rollback(self._position)
-            await self._savepoints.roll_back(self._savepoint)
+            undo = partial(self._savepoints.roll_back, self._savepoint)
+            await self._guard.roll_back(self._position, undo, partial(self._savepoints.release, self._savepoint))
             return
         try:
             await self._savepoints.release(self._savepoint, strict=True)

@@ -17,7 +17,7 @@ from sqlalchemy.pool import NullPool
 from sqlalchemy.util import greenlet_spawn
 
 from ..calls.rollbacks import RollbackGuard
-from ..calls.write_recognition import Effect, effect_of
+from ..calls.write_recognition import Effect, effect_of, effect_with_result
 from ..operations import Refuse
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
 from .session_block import NESTED, BranchSession, Savepoints, SessionBlock
@@ -144,8 +144,10 @@ class _WritingStatement:
         return getattr(self._prepared, name)
 
     async def fetch(self, *arguments: Any) -> Any:
-        self._guard.note_write(is_certain=self._effect is Effect.WRITE)
-        return await self._prepared.fetch(*arguments)
+        return await self._guard.run_write(self._effect, self._prepared.fetch(*arguments), self._effect_given)
+
+    def _effect_given(self, _rows: object) -> Effect | None:
+        return effect_with_result(self._prepared.get_query(), self._prepared.get_statusmsg())
 
 
 class _NestedStatement:

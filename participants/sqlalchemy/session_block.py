@@ -7,6 +7,7 @@ when the block begins, in `begin()` and `begin_nested()`, and after each commit 
 
 import re
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -56,8 +57,8 @@ class _GuardedSavepoints:
 
     async def roll_back(self, guarded: tuple[Any, int]) -> None:
         savepoint, position = guarded
-        self._guard.note_rollback(position)
-        await self._savepoints.roll_back(savepoint)
+        undo, keep = partial(self._savepoints.roll_back, savepoint), partial(self._savepoints.release, savepoint)
+        await self._guard.roll_back(position, undo, keep)
 
     def forget(self, guarded: tuple[Any, int]) -> None:
         savepoint, _ = guarded

@@ -6,8 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, closing, suppress
 from contextvars import Context
 
+import asyncpg
 import pytest
 from sqlalchemy import text
+from sqlalchemy.exc import IntegrityError
 
 from outlast import Refuse
 from outlast.participants.calls import running
@@ -23,6 +25,7 @@ pytest_plugins = ["tests.support.postgres", "tests.support.mariadb_fixtures"]
 __all__ = ["mariadb_bench", "postgres_bench"]
 
 WITHIN_S = 10
+DUPLICATE = "INSERT INTO account (name, balance) VALUES ('ann', 1)"
 
 
 @pytest.fixture
@@ -403,6 +406,14 @@ async def get_session(branch, closed):
         closed.set()
 
 
+async def closes_its_async_session(branch):
+    async with branch.session() as session:
+        try:
+            yield session
+        finally:
+            await session.close()
+
+
 async def forward(generator):
     async for each in generator:
         yield each
@@ -494,6 +505,150 @@ async def test_an_exception_may_roll_back_an_async_generator_as_in_earlier_relea
     assert "may have lost work, because it closed a generator" in alarm
 
 
+async def look(session):
+    await session.get(Account, "ann")
+
+
+async def add_and_commit(session):
+    await add(session)
+    await session.commit()
+
+
+async def keeps_it_in_a_variable(sessions, use):
+    generator = sessions()
+    await use(await anext(generator))
+
+
+async def nothing(_branch):
+    pass
+
+
+@on("postgres", "mariadb")
+@pytest.mark.parametrize(("then", "later"), [(nothing, 0), (pay, 1), (pay_in_a_session, 1)])
+@pytest.mark.parametrize(
+    ("loop", "use", "payments"),
+    [
+        (returns, look, 1),
+        (returns, write, 2),
+        (breaks, write, 2),
+        (breaks_out_of_a_wrapper, write, 2),
+        (keeps_it_in_a_variable, look, 1),
+        (keeps_it_in_a_variable, add_and_commit, 1),
+    ],
+)
+async def test_a_function_may_go_on_before_its_generator_is_closed(bench, alarms, loop, use, payments, then, later):
+    async def function(branch):
+        await pay(branch)
+        await loop(lambda: async_generator_in(branch.session()), use)
+        await then(branch)
+
+    assert await outcome(bench, function) == (None, payments + later)
+    assert not alarms()
+
+
+@on("postgres")
+@pytest.mark.parametrize(
+    ("loop", "get_session", "use"),
+    [
+        (returns, lambda branch: async_generator_in(branch.session()), add),
+        (raises, lambda branch: async_generator_in(branch.session()), write),
+        (returns, closes_its_async_session, write),
+    ],
+    ids=["unflushed", "exception", "explicit close"],
+)
+async def test_going_on_does_not_keep_work_that_may_be_incomplete_or_unwanted(bench, loop, get_session, use):
+    assert await outcome(bench, lambda branch: loop(lambda: get_session(branch), use)) == ("work_discarded", 0)
+
+
+@on("postgres")
+@pytest.mark.parametrize(("writes_first", "expected"), [(False, (None, 1)), (True, ("work_discarded", 0))])
+async def test_a_function_may_leave_a_generator_after_a_failed_statement(bench, writes_first, expected):
+    async def function(branch):
+        async for _ in async_generator_in(branch.transaction()):
+            if writes_first:
+                await pay(branch)
+            with suppress(asyncpg.UniqueViolationError):
+                await branch.execute(DUPLICATE)
+            break
+        await pay(branch)
+
+    assert await outcome(bench, function) == expected
+
+
+@on("postgres")
+async def test_an_enclosing_block_ends_after_the_block_of_a_dropped_generator(bench):
+    async def function(branch):
+        async with branch.transaction():
+            async for _ in async_generator_in(branch.transaction()):
+                await pay(branch)
+                break
+
+    assert await outcome(bench, function) == (None, 1)
+
+
+@on("postgres")
+async def test_a_function_does_not_wait_for_a_generator_without_a_block(bench):
+    may_close, closed = asyncio.Event(), asyncio.Event()
+
+    async def stream():
+        try:
+            yield
+        finally:
+            await may_close.wait()
+            closed.set()
+
+    async def function(branch):
+        async with branch.transaction():
+            async for _ in stream():
+                break
+            await pay(branch)
+
+    assert await outcome(bench, function) == (None, 1)
+    may_close.set()
+    await closed.wait()
+
+
+@on("postgres")
+@pytest.mark.parametrize(("raises", "expected"), [(False, ("work_discarded", 0)), (True, (None, 0))])
+async def test_the_cause_of_closing_passes_through_nested_generators(bench, alarms, raises, expected):
+    async def wrapper(branch):
+        async with aclosing(async_generator_in(branch.transaction())) as generator:
+            yield await anext(generator)
+
+    async def function(branch):
+        with suppress(LookupError):
+            async with aclosing(wrapper(branch)) as generator:
+                await anext(generator)
+                await pay(branch)
+                if raises:
+                    raise LookupError
+
+    assert await outcome(bench, function) == expected
+    assert not alarms()
+
+
+@on("postgres")
+@pytest.mark.parametrize(
+    "run",
+    [
+        lambda branch, _session: branch.fetch(f"{PAY} AND false RETURNING name"),
+        lambda branch, _session: branch.fetchval(f"{DUPLICATE} ON CONFLICT DO NOTHING RETURNING name"),
+        lambda branch, _session: branch.execute(DUPLICATE),
+        lambda _branch, session: session.execute(text(f"{PAY} AND false")),
+        lambda _branch, session: session.execute(text(DUPLICATE)),
+    ],
+    ids=["no rows", "no value", "error", "no rows in the session", "error in the session"],
+)
+async def test_a_write_that_has_changed_nothing_is_no_loss(bench, run):
+    async def function(branch):
+        await pay(branch)
+        async with aclosing(async_generator_in(branch.session())) as generator:
+            with suppress(asyncpg.UniqueViolationError, IntegrityError):
+                await run(branch, await anext(generator))
+
+    assert await outcome(bench, function) == (None, 1)
+
+
 @on("postgres")
 async def test_writes_after_an_async_generator_was_dropped_must_not_be_lost(bench):
     may_close, closed = asyncio.Event(), asyncio.Event()
@@ -510,7 +665,7 @@ async def test_writes_after_an_async_generator_was_dropped_must_not_be_lost(benc
 
     async def function(branch):
         await anext(closes_slowly(branch))
-        await pay(branch)
+        await pay_on_the_connection(branch)  # unlike the branch's own methods, this does not wait for the cleanup
         may_close.set()
         await closed.wait()
 
@@ -561,14 +716,6 @@ def closes_its_session(branch):
 def begins_a_transaction(branch):
     with branch.session() as session, session.begin():
         yield session
-
-
-async def closes_its_async_session(branch):
-    async with branch.session() as session:
-        try:
-            yield session
-        finally:
-            await session.close()
 
 
 async def begins_an_async_transaction(branch):

@@ -269,6 +269,25 @@ async def test_plain_functions_work_on_mysql(mysql_bench):
         assert await mysql_bench.balance("ann") == 100 - paid
 
 
+class Repository:
+    def __init__(self, branch):
+        self.branch = branch
+
+    def pay(self):
+        return asyncio.wait_for(self.branch.execute(PAY), PATIENCE_S)
+
+
+async def test_a_function_that_awaits_a_statement_through_a_helper_works_when_it_is_retried(bench):
+    await bench.restart(registered("operation", lambda branch: Repository(branch).pay()))
+    refusal = await bench.prepare(bench.gid(), op="work")
+    assert refusal.reason.startswith("needs_event_loop: ")
+    assert refusal.retryable
+    gid = bench.gid()
+    assert isinstance(await bench.prepare(gid, op="work"), Prepared)
+    await bench.commit(gid)
+    assert await bench.balance("ann") == 99
+
+
 async def test_a_missing_loop_after_a_statement_fails_with_advice(postgres_bench, caplog):
     def work(branch):
         branch.execute(PAY)

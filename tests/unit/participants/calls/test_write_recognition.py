@@ -2,7 +2,7 @@
 
 import pytest
 
-from outlast.participants.calls.write_recognition import is_write, may_write
+from outlast.participants.calls.write_recognition import Effect, effect_with_result, is_write, may_write
 
 
 @pytest.mark.parametrize(
@@ -54,3 +54,20 @@ def test_a_read_is_not_a_write(sql):
 )
 def test_locks_and_stored_functions_may_write(sql, expected):
     assert may_write(sql) == expected
+
+
+@pytest.mark.parametrize(
+    ("sql", "result", "expected"),
+    [
+        ("UPDATE t SET a = 1", "UPDATE 0", Effect.NONE),
+        ("UPDATE t SET a = 1", "UPDATE 1", None),
+        ("UPDATE t SET a = 1 RETURNING a", [], Effect.NONE),
+        ("UPDATE t SET a = 1 RETURNING a", None, Effect.POSSIBLE_WRITE),
+        ("UPDATE t SET a = 1 RETURNING a", 0, None),
+        ("UPDATE t SET a = 'RETURNING'", [], None),
+        ("UPDATE t SET a = 1", None, None),
+        ("DELETE FROM t; UPDATE t SET a = 1", "UPDATE 0", None),
+    ],
+)
+def test_only_some_results_show_that_a_write_has_changed_nothing(sql, result, expected):
+    assert effect_with_result(sql, result) is expected
