@@ -31,6 +31,12 @@ jobs:
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make test
+      - name: Checks that depend on the interpreter's internals
+        run: >-
+          .venv/bin/python -m pytest -q -n 3
+          tests/integration/test_discarded_work.py
+          tests/integration/test_plain_functions.py
+          tests/integration/test_unfinished_work.py
 
   all:
     name: All tests

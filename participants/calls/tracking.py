@@ -82,7 +82,12 @@ def statement(method: _Statement) -> _Statement:
 
     class Descriptor:
         def __get__(self, branch: object, owner: type | None = None) -> Any:
-            return method if branch is None else Bound(method, branch)
+            if branch is None:
+                return method
+            bound = Bound(method, branch)
+            # Since Python 3.13, a partial of a partial without attributes calls the innermost function directly.
+            vars(bound)["__name__"] = method.__name__
+            return bound
 
     return cast("_Statement", Descriptor())
 

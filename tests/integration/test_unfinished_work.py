@@ -7,6 +7,7 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -59,6 +60,10 @@ def plain_generator(branch):
 async def forgotten_await(branch):
     await branch.execute(PAY)
     branch.execute(PAY)
+
+
+async def forgotten_await_of_a_partial(branch):
+    partial(branch.execute, PAY)()
 
 
 async def forgotten_await_of_a_helper(branch):
@@ -131,6 +136,7 @@ async def leaves_a_task_that_holds_the_branch_indirectly(branch):
         (plain_session_not_entered, "not_entered"),
         (plain_generator, "is_generator"),
         (forgotten_await, "not_awaited"),
+        (forgotten_await_of_a_partial, "not_awaited"),
         (forgotten_await_of_a_helper, "not_awaited"),
         (forgotten_await_in_a_session, "not_awaited"),
         (session_not_entered, "not_entered"),
