@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from .generator_exit import is_closing_generator, sent_by_closing_generator
+from .generator_exit import Cleanup, cleanup_in_thread, running_cleanup
 from .running import RunningCall, current_call, used_too_late
 from .write_history import Blocks, entered_blocks
 
@@ -55,7 +55,7 @@ class Bridge:
                 reply.cancel()
             else:
                 self.is_used |= sends_sql
-                self._requests.append((reply, partial(self._on_behalf_of, thread, is_closing_generator(), work)))
+                self._requests.append((reply, partial(self._on_behalf_of, thread, running_cleanup(), work)))
                 self._wake()
         if reply.cancelled() or isinstance(reply.exception(), _Closed):
             raise used_too_late(self.call.branch, self.call)
@@ -94,15 +94,15 @@ class Bridge:
             # Before Python 3.13, a task group whose task fails does not always withdraw its own request to cancel.
             task.uncancel()
 
-    async def _on_behalf_of(self, thread: int | None, is_closing: bool, work: Callable[[], Awaitable[_T]]) -> _T:
+    async def _on_behalf_of(self, thread: int | None, cleanup: Cleanup, work: Callable[[], Awaitable[_T]]) -> _T:
         """Awaits `work()` in the state of the thread that has sent it, because one task serves all threads."""
         # Other threads are assumed to work for the blocks that the function's own thread has entered.
         entered_blocks.set(tuple(dict.fromkeys(self._blocks.get(None, ()) + self._blocks.get(thread, ()))))
-        sent_by_closing_generator.set(is_closing)
+        cleanup_in_thread.set(cleanup)
         try:
             return await work()
         finally:
-            sent_by_closing_generator.set(False)
+            cleanup_in_thread.set(Cleanup.NONE)
             self._blocks[thread] = entered_blocks.get()
 
     @staticmethod

@@ -152,6 +152,8 @@ class Call(NamedTuple):
             raise
         finally:
             call.over = True
+            if call.blocks:
+                call.generators.abandon()
             call.task = None  # a task that outlives the call keeps `call` alive
             call.followed.forget()
             call.tree.forget()

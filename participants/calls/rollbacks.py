@@ -6,17 +6,17 @@ A savepoint belongs to the connection, and not to the code that set it. A rollba
     async for session in get_session(branch): break   closing the generator raises `GeneratorExit` in its block
 
 The function sees no error in either case. Such work cannot be kept, so the call fails. If the rollback may have been
-harmless, for example because it only released a row lock, the call succeeds and raises an alarm.
+harmless, for example because it only released a row lock, the call succeeds and raises an alarm. So does a call whose
+work is kept for compatibility (see `RollbackGuard.roll_back`).
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from .dropped_generators import current_drop
-from .generator_exit import is_closing_generator, is_left_on_purpose
+from .dropped_generators import Drop, current_drop
+from .generator_exit import Cleanup, is_left_on_purpose, running_cleanup
 from .left_tasks import is_queue_worker
 from .running import RunningCall, call_of, current_call
 from .task_tree import AnyTask
@@ -28,6 +28,10 @@ _T = TypeVar("_T")
 _LOST_BY_GENERATOR: Final = (
     "closed a generator before its end, which rolled back the work in the generator's {name}() block: decorate the"
     " generator with contextmanager or asynccontextmanager, or open the block in the caller"
+)
+_KEPT_UNFINISHED: Final = (
+    "left a generator before the end of its {name}() block. The block's writes were kept, but its code after the yield"
+    " did not run: decorate the generator with asynccontextmanager, or open the block in the caller"
 )
 _LOST_BY_OVERLAP: Final = (
     "rolled back a {name}() block, which also undid the writes or locks of another task or thread: do not use the"
@@ -57,7 +61,8 @@ async def _run_write(
     try:
         result = await statement
     except Exception:
-        history.running = None  # the caller sees the error
+        if running_cleanup() is Cleanup.NONE:  # otherwise, the error may never reach the function
+            history.running = None
         raise
     else:
         if history.running is not None and (actual := effect_given(result)) is not None:
@@ -92,11 +97,12 @@ def report_losses(call: RunningCall) -> None:
         call.log_alarm(f"may have lost work, because it {losses[0][0]}", is_loss=True)
 
 
-def _is_wanted_by_generator_caller(writes: Writes) -> bool:
-    """Whether it is wrong for the cleanup of a generator to roll back `writes`, even if an exception has caused it."""
-    drop = current_drop.get()
-    # No program can rely on a rollback of later writes, or on one that races with the caller's next statement.
-    return is_left_on_purpose() or (drop is not None and (writes.position >= drop.position or drop.is_awaited))
+async def _succeeds(release: Callable[[], Awaitable[None]]) -> bool:
+    try:
+        await release()
+    except Exception:  # noqa: BLE001  # a statement has failed, so only a rollback lets the transaction continue
+        return False
+    return True
 
 
 def _running_blocks(call: RunningCall) -> Blocks | None:
@@ -123,6 +129,9 @@ class RollbackGuard:
         self._branch, self._name = branch, name
         self._block = Block()
         self._opener: AnyTask | None = None
+        self._first_position = 0
+        self._set_by_cleanup: set[int] = set()
+        """The positions of the savepoints that a generator's cleanup has set."""
 
     def enter(self) -> None:
         """From now on, the writes of the running code and of the tasks that it creates belong to the block."""
@@ -133,6 +142,11 @@ class RollbackGuard:
     def leave(self) -> None:
         """Call this when the block's body has ended."""
         self._block.is_left = True
+
+    async def wait_to_use_branch(self) -> None:
+        """Lets the cleanup of dropped generators finish first."""
+        if (call := call_of(self._branch)) is not None and call.generators.closing:
+            await call.generators.wait_to_use_branch()
 
     async def run_write(
         self, effect: Effect, statement: Awaitable[_T], effect_given: Callable[[_T], Effect | None]
@@ -145,24 +159,10 @@ class RollbackGuard:
     def note_discarded_changes(self) -> None:
         """Records that the block's session discards changes that it has not flushed."""
         call = call_of(self._branch)
-        if call is not None and is_closing_generator():
+        if call is not None and self._is_accidental(self._first_position):
             self.enter()
             loss = _LOST_BY_GENERATOR.format(name=self._name)
             call.history.add(Writes(call.history.position, _running_blocks(call), is_left_on_purpose(), loss))
-
-    async def roll_back(
-        self, position: int, undo: Callable[[], Awaitable[None]], keep: Callable[[], Awaitable[None]]
-    ) -> None:
-        """Rolls back to one of the block's savepoints with `undo`, unless the work must be kept with `keep`."""
-        drop = current_drop.get()
-        # If the function leaves a generator's loop and goes on right away, version 0.2.0 commits the block's writes,
-        # because the rollback comes too late. Programs rely on that.
-        is_too_late = drop is not None and drop.has_left_loop and drop.is_awaited
-        if is_too_late and self._block.is_left and is_closing_generator():
-            with suppress(Exception):  # a statement has failed, so only a rollback lets the transaction continue
-                return await keep()
-        self.note_rollback(position)
-        return await undo()
 
     def note_savepoint(self) -> int:
         """Records a savepoint that the block has just set, and returns its position."""
@@ -170,24 +170,47 @@ class RollbackGuard:
         call = call_of(self._branch)
         if call is None:
             return 0
-        call.generators.note_block()
         self._opener = self._opener or _task_of(call)
         if call.tree.has_tasks:
             self._adopt_workers(call)
-        return call.history.add_savepoint()
+        position = call.history.add_savepoint()
+        self._first_position = self._first_position or position
+        call.generators.note_savepoint(position)
+        if running_cleanup() is not Cleanup.NONE:
+            self._set_by_cleanup.add(position)
+        return position
+
+    async def roll_back(
+        self, position: int, undo: Callable[[], Awaitable[None]], keep: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Rolls back to one of the block's savepoints with `undo`, unless the work must be kept with `keep`."""
+        call, drop = call_of(self._branch), current_drop.get()
+        if call is None or drop is None:
+            self.note_rollback(position)
+            await undo()
+            return
+        async with call.generators.lock:
+            if not (self._must_keep(call, drop, position) and await _succeeds(keep)):
+                self.note_rollback(position)
+                await undo()
+            elif call.history.has_writes(position, drop.position):
+                call.history.add(Writes(call.history.position, None, False, _KEPT_UNFINISHED.format(name=self._name)))
 
     def note_rollback(self, position: int) -> None:
         """Records a rollback to one of the block's savepoints."""
-        call = call_of(self._branch)
+        call, drop = call_of(self._branch), current_drop.get()
         if call is None:
             return
-        is_accidental = is_closing_generator()
+        is_accidental = self._is_accidental(position)
+        # No program can rely on a rollback that races with the caller's next statement.
+        is_unwanted = is_accidental and (is_left_on_purpose() or (drop is not None and drop.is_awaited))
         # A block can move on to other tasks, for example in a generator that is driven by `wait_for(anext(...))`.
         has_moved = self._opener is not None and self._opener.done()
         for writes in call.history.roll_back(position):
             is_foreign = writes.blocks is not None and self._block not in writes.blocks and not has_moved
-            if is_accidental:
-                loss, is_wanted = _LOST_BY_GENERATOR, is_foreign or _is_wanted_by_generator_caller(writes)
+            is_after_loop = drop is not None and position < drop.position <= writes.position
+            if is_accidental or is_after_loop:
+                loss, is_wanted = _LOST_BY_GENERATOR, is_unwanted or is_foreign or is_after_loop
             elif is_foreign:
                 loss, is_wanted = _LOST_BY_OVERLAP, True
             else:
@@ -195,6 +218,20 @@ class RollbackGuard:
             # Lost writes stay in the history, because an enclosing block may still roll them back on purpose.
             loss = writes.loss or loss.format(name=self._name)
             call.history.add(Writes(position - 1, writes.blocks, writes.is_certain and is_wanted, loss))
+
+    def _is_accidental(self, position: int) -> bool:
+        """Whether the closing of a generator causes the running code's rollback to the savepoint at `position`."""
+        cleanup = running_cleanup()
+        return cleanup is Cleanup.EXITING or (cleanup is Cleanup.FAILING and position not in self._set_by_cleanup)
+
+    def _must_keep(self, call: RunningCall, drop: Drop, position: int) -> bool:
+        """Whether the block of a dropped generator keeps its work. In version 0.2.0, its rollback came too late."""
+        if not self._block.is_left or position > drop.position or running_cleanup() is Cleanup.FAILING:
+            return False
+        if drop.cause is None and drop.is_awaited:
+            return True
+        # The function has only read in the loop, and has then written or published before the cleanup began.
+        return call.history.has_writes(drop.position) and not call.history.has_writes(position, drop.position)
 
     def _adopt_workers(self, call: RunningCall) -> None:
         """Assumes that the queue workers which the running task has started work for this block."""

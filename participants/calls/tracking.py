@@ -30,7 +30,7 @@ def statement(method: _Statement) -> _Statement:
     async def run(call: RunningCall, key: object, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         del call.unstarted[key]
         if call.generators.closing and call.busy is not asyncio.current_task():
-            await call.generators.wait()
+            await call.generators.wait_to_use_branch()
         if call.over:
             raise used_too_late(call.branch)
         task = asyncio.current_task()
@@ -193,7 +193,7 @@ class _TrackedBlock:
 
     async def __aenter__(self) -> Any:
         try:
-            await self._call.generators.wait()
+            await self._call.generators.wait_to_use_branch()
             lent = await self._manager.__aenter__()
         except BaseException:
             self._call.blocks.pop(self, None)  # the function sees the error
@@ -206,7 +206,7 @@ class _TrackedBlock:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        await self._call.generators.wait()
+        await self._call.generators.wait_to_use_branch()
         try:
             return await self._manager.__aexit__(kind, error, traceback)
         finally:

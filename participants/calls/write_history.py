@@ -3,6 +3,7 @@
 A *block* is one `branch.transaction()` or `branch.session()`. See `rollbacks` for the checks that use this record.
 """
 
+import math
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
@@ -79,6 +80,11 @@ class WriteHistory:
         running, self.running = self.running, None
         if running is not None:
             self.add(running)
+
+    def has_writes(self, since: int, before: float = math.inf) -> bool:
+        """Whether there are writes between two positions."""
+        self.settle()
+        return any(since <= each.position < before and each.loss is None for each in self._writes)
 
     def roll_back(self, position: int) -> list[Writes]:
         """Removes and returns the writes since the savepoint at `position`."""

@@ -122,20 +122,17 @@ class AsyncpgConnection:
         self.block.guard.enter()
         await self._branch.executemany(query, rows)
 
-    async def prepare(
-        self, query: str, *, name: str | None = None
-    ) -> "ColumnDecoder | CodecDecoder | _NestedStatement | _WritingStatement":
+    async def prepare(self, query: str, *, name: str | None = None) -> "_NestedStatement | _GuardedStatement":
         """Prepares a statement on the branch. SQLAlchemy sends every statement through this method."""
         if (nested := NESTED.fullmatch(query)) is not None:
             return _NestedStatement(self.block, nested[1], nested[2])
         self.block.guard.enter()
         prepared = await decoding_json(self._connection, partial(self._branch.prepare, query, name=name))
-        effect = effect_of(query)
-        return prepared if effect is Effect.NONE else _WritingStatement(prepared, self.block.guard, effect)
+        return _GuardedStatement(prepared, self.block.guard, effect_of(query))
 
 
-class _WritingStatement:
-    """Reports each run of a statement that may write. SQLAlchemy caches it, so the branch only sees the first."""
+class _GuardedStatement:
+    """Reports each run of a statement to the guard. SQLAlchemy caches it, so the branch only sees the first."""
 
     def __init__(self, prepared: ColumnDecoder | CodecDecoder, guard: RollbackGuard, effect: Effect) -> None:
         self._prepared, self._guard, self._effect = prepared, guard, effect
@@ -144,6 +141,9 @@ class _WritingStatement:
         return getattr(self._prepared, name)
 
     async def fetch(self, *arguments: Any) -> Any:
+        await self._guard.wait_to_use_branch()
+        if self._effect is Effect.NONE:
+            return await self._prepared.fetch(*arguments)
         return await self._guard.run_write(self._effect, self._prepared.fetch(*arguments), self._effect_given)
 
     def _effect_given(self, _rows: object) -> Effect | None:

@@ -49,14 +49,17 @@ class _GuardedSavepoints:
         self._savepoints, self._guard = savepoints, guard
 
     async def create(self) -> tuple[Any, int]:
+        await self._guard.wait_to_use_branch()
         return await self._savepoints.create(), self._guard.note_savepoint()
 
     async def release(self, guarded: tuple[Any, int]) -> None:
         savepoint, _ = guarded
+        await self._guard.wait_to_use_branch()
         await self._savepoints.release(savepoint)
 
     async def roll_back(self, guarded: tuple[Any, int]) -> None:
         savepoint, position = guarded
+        await self._guard.wait_to_use_branch()
         undo, keep = partial(self._savepoints.roll_back, savepoint), partial(self._savepoints.release, savepoint)
         await self._guard.roll_back(position, undo, keep)
 

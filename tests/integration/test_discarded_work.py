@@ -12,7 +12,7 @@ from sqlalchemy import text
 from sqlalchemy.exc import IntegrityError
 
 from outlast import Refuse
-from outlast.participants.calls import running
+from outlast.participants.calls import dropped_generators, running
 from outlast.participants.postgres.savepoints import Savepoints
 from tests.support.accounts import Account
 from tests.support.mariadb_bench import bench as mariadb_bench
@@ -543,7 +543,7 @@ async def test_a_function_may_go_on_before_its_generator_is_closed(bench, alarms
         await then(branch)
 
     assert await outcome(bench, function) == (None, payments + later)
-    assert not alarms()
+    assert ["its code after the yield did not run" in each for each in alarms()] == [True] * (use is write)
 
 
 @on("postgres")
@@ -573,6 +573,132 @@ async def test_a_function_may_leave_a_generator_after_a_failed_statement(bench, 
         await pay(branch)
 
     assert await outcome(bench, function) == expected
+
+
+async def load(branch):
+    await returns(lambda: async_generator_in(branch.session()), look)
+
+
+@on("postgres")
+async def test_the_cleanups_of_nested_loops_take_turns(bench):
+    async def function(branch):
+        async for session in async_generator_in(branch.session()):
+            await write(session)
+            await load(branch)
+            return
+
+    assert await outcome(bench, function) == (None, 1)
+
+
+@on("postgres")
+async def test_a_session_waits_for_the_cleanup_of_a_generator(bench, alarms):
+    async def function(branch):
+        async with branch.session() as session:
+            for _ in range(2):  # the second round uses SQLAlchemy's cached statements
+                await load(branch)
+                await session.execute(text("SELECT 1"))
+                await load(branch)
+                await write(session)
+                await load(branch)
+                await session.commit()
+
+    assert await outcome(bench, function) == (None, 2)
+    assert not alarms()
+
+
+@on("postgres")
+async def test_a_statement_does_not_wait_forever_for_a_cleanup_that_waits_for_it(bench, monkeypatch):
+    monkeypatch.setattr(dropped_generators, "_STATEMENT_WAIT_S", 0.01)
+    has_read = asyncio.Event()
+
+    async def get_session(branch):
+        async with branch.session() as session:
+            try:
+                yield session
+            finally:
+                await has_read.wait()
+
+    async def function(branch):
+        await pay(branch)
+        await returns(lambda: get_session(branch), look)
+        await read(branch)
+        has_read.set()
+
+    assert await outcome(bench, function) == (None, 1)
+
+
+@on("postgres")
+@pytest.mark.parametrize(("use", "expected"), [(write, "work_discarded"), (add, "work_discarded"), (look, None)])
+async def test_a_failing_cleanup_must_not_lose_work(bench, use, expected):
+    async def get_session(branch):
+        async with branch.session() as session:
+            try:
+                yield session
+            finally:
+                raise LookupError
+
+    assert await outcome(bench, lambda branch: breaks(lambda: get_session(branch), use)) == (expected, 0)
+
+
+@on("postgres", "sqlite")
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+async def test_a_failing_cleanup_of_a_plain_generator_must_not_lose_work(bench):
+    def get_session(branch):
+        with branch.session() as session:
+            try:
+                yield session
+            finally:
+                session.commit()
+
+    def function(branch):
+        for session in get_session(branch):
+            session.add(Account(name="ann", balance=1))
+            break
+        branch.execute(PAY)
+
+    assert await outcome(bench, function) == ("work_discarded", 0)
+
+
+@on("postgres")
+@pytest.mark.parametrize("in_a_generator", [False, True])
+async def test_a_cleanup_may_roll_back_a_block_of_its_own(bench, in_a_generator):
+    async def cleans_up(branch):
+        try:
+            async with branch.transaction():
+                yield
+        finally:
+            if in_a_generator:
+                await raises(lambda: async_generator_in(branch.session()), write)
+            else:
+                await pay_and_take_it_back(branch)
+
+    async def function(branch):
+        await pay(branch)
+        async for _ in cleans_up(branch):
+            return
+
+    assert await outcome(bench, function) == (None, 1)
+
+
+@on("postgres")
+async def test_the_generator_of_a_failed_call_does_not_fail_the_call_that_collects_it(bench, alarms):
+    kept, closed = [], asyncio.Event()
+
+    async def refuses(branch):
+        kept.append(get_session(branch, closed))
+        await anext(kept[0])
+        raise Refuse("poor")
+
+    async def function(branch):
+        if not kept:
+            await refuses(branch)
+        kept.clear()  # like a garbage collection of the first call's traceback
+        await closed.wait()
+        await pay(branch)
+
+    assert await outcome(bench, function) == ("poor", 0)
+    assert await outcome(bench, function) == (None, 1)
+    assert not alarms()
 
 
 @on("postgres")
@@ -606,6 +732,19 @@ async def test_a_function_does_not_wait_for_a_generator_without_a_block(bench):
     assert await outcome(bench, function) == (None, 1)
     may_close.set()
     await closed.wait()
+
+
+@on("postgres")
+async def test_an_exception_passes_through_a_wrapper_that_only_iterates(bench, alarms):
+    async def function(branch):
+        with suppress(LookupError):
+            async with aclosing(forward(async_generator_in(branch.session()))) as generator:
+                await write(await anext(generator))
+                raise LookupError
+        await pay(branch)
+
+    assert await outcome(bench, function) == (None, 1)
+    assert not alarms()
 
 
 @on("postgres")
@@ -650,13 +789,15 @@ async def test_a_write_that_has_changed_nothing_is_no_loss(bench, run):
 
 
 @on("postgres")
-async def test_writes_after_an_async_generator_was_dropped_must_not_be_lost(bench):
+@pytest.mark.parametrize(("use", "expected"), [(read, (None, 1)), (pay, ("work_discarded", 0))])
+async def test_writes_after_an_async_generator_was_dropped_must_not_be_lost(bench, use, expected):
     may_close, closed = asyncio.Event(), asyncio.Event()
 
     async def closes_slowly(branch):
         try:
             async with branch.transaction():
                 try:
+                    await use(branch)
                     yield
                 finally:
                     await may_close.wait()
@@ -669,7 +810,7 @@ async def test_writes_after_an_async_generator_was_dropped_must_not_be_lost(benc
         may_close.set()
         await closed.wait()
 
-    assert await outcome(bench, function) == ("work_discarded", 0)
+    assert await outcome(bench, function) == expected
 
 
 @on("postgres", "mariadb", "sqlite")

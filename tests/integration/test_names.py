@@ -4,6 +4,7 @@ import asyncio
 import json
 import sqlite3
 from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -145,7 +146,7 @@ async def moved(file: Path, dsn: str, mariadb: MariaDbServer, database: str) -> 
     """What each of the databases says, by gid."""
     find = "SELECT gid, cents FROM moved"
     there, here = await asyncpg.connect(dsn), await connect(mariadb, database)
-    with sqlite3.connect(file) as books:
+    with closing(sqlite3.connect(file)) as books:
         found = {FILE: books.execute(find).fetchall(), POSTGRES: await there.fetch(find), MARIADB: await here.run(find)}
     await there.close()
     await here.close()

@@ -6,7 +6,7 @@ import shutil
 import sqlite3
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from textwrap import dedent
 
@@ -142,7 +142,7 @@ def test_the_manual_deploys_and_operates_a_cluster(tmp_path: Path, stack: ExitSt
     copy(desk, stock, ".", "ca.pem", *re.findall(r"(?:participant|caller)-stock\.\w+", said))
     (stock.home / "mypackage").mkdir()
     (stock.home / "mypackage/stock.py").write_text(STOCK)
-    with sqlite3.connect(stock.home / "stock.db") as database:
+    with closing(sqlite3.connect(stock.home / "stock.db")) as database:
         database.executescript(SCHEMA.replace("1000", "1000000"))
     with stock.log.open("wb") as log:
         stock.begin("exec " + serve, log=log)
@@ -204,7 +204,7 @@ def test_the_manual_deploys_and_operates_a_cluster(tmp_path: Path, stack: ExitSt
     assert shop.wait(60) == 0, deployment.lines()[-5:]
     bought = deployment.lines()
     assert set(bought) == {"bought"}
-    with sqlite3.connect(stock.home / "stock.db") as database:
+    with closing(sqlite3.connect(stock.home / "stock.db")) as database:
         assert database.execute("SELECT available FROM stock").fetchone() == (1_000_000 - len(bought),)
 
 

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tarfile
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -75,7 +76,7 @@ class Left:
             self.partner.wait(30)
 
     def table(self, file: str, query: str) -> list[tuple[Any, ...]]:
-        with sqlite3.connect(self.data / "shop" / file) as database:
+        with closing(sqlite3.connect(self.data / "shop" / file)) as database:
             return database.execute(query).fetchall()
 
 
