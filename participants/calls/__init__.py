@@ -21,6 +21,7 @@
     variable_loads       reads from bytecode what a function does with its variables
     rollbacks            notices when the rollback of a block undoes other code's work
     write_history        records which blocks each write was made in
+    write_recording      adds statements and events to that record
     generator_exit       tells whether a generator is being closed
     dropped_generators   waits for the cleanup of an async generator that was dropped inside a block
     commit_hooks         runs callbacks after a function's transaction has committed

@@ -10,18 +10,17 @@ harmless, for example because it only released a row lock, the call succeeds and
 work is kept for compatibility (see `RollbackGuard.roll_back`).
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable
-from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from .dropped_generators import Drop, current_drop
 from .generator_exit import Cleanup, is_left_on_purpose, running_cleanup
 from .left_tasks import is_queue_worker
-from .running import RunningCall, call_of, current_call
+from .running import RunningCall, call_of
 from .task_tree import AnyTask
-from .write_history import Block, Blocks, Writes, entered_blocks
-from .write_recognition import Effect, effect_of, effect_with_result
+from .write_history import Block, Writes, entered_blocks
+from .write_recognition import Effect
+from .write_recording import run_write, running_blocks, task_of
 
 _T = TypeVar("_T")
 
@@ -37,53 +36,6 @@ _LOST_BY_OVERLAP: Final = (
     "rolled back a {name}() block, which also undid the writes or locks of another task or thread: do not use the"
     " branch elsewhere while the block is open. If that task works for the block, create the task inside the block"
 )
-
-
-async def run_noted(
-    call: RunningCall, method: Callable[..., Awaitable[Any]], arguments: tuple[Any, ...], options: dict[str, Any]
-) -> Any:
-    """Runs a method of the branch that takes SQL, and records the statement unless it is known to change nothing."""
-    sql = arguments[0] if arguments else options.get("query", options.get("sql"))
-    if not call.history.position or (effect := effect_of(sql)) is Effect.NONE:
-        return await method(call.branch, *arguments, **options)
-    if method.__name__ == "prepare":  # the statement may run later, where Outlast does not see it
-        effect = Effect.POSSIBLE_WRITE
-    return await _run_write(call, effect, method(call.branch, *arguments, **options), partial(effect_with_result, sql))
-
-
-async def _run_write(
-    call: RunningCall, effect: Effect, statement: Awaitable[_T], effect_given: Callable[[_T], Effect | None]
-) -> _T:
-    """Awaits and records a statement. effect_given: returns the actual effect, if the result shows a smaller one."""
-    history = call.history
-    history.settle()
-    history.running = Writes(history.position, _running_blocks(call), effect is Effect.WRITE)
-    try:
-        result = await statement
-    except Exception:
-        if running_cleanup() is Cleanup.NONE:  # otherwise, the error may never reach the function
-            history.running = None
-        raise
-    else:
-        if history.running is not None and (actual := effect_given(result)) is not None:
-            history.running = None if actual is Effect.NONE else history.running._replace(is_certain=False)
-        return result
-    finally:
-        history.settle()
-
-
-def note_statement(branch: object, sql: object) -> None:
-    """Records that the running code is about to run `sql` on `branch`."""
-    call = call_of(branch)
-    if call is not None and call.history.position and (effect := effect_of(sql)) is not Effect.NONE:
-        note_write(branch, is_certain=effect is Effect.WRITE)
-
-
-def note_write(branch: object, *, is_certain: bool = True) -> None:
-    """Records that the running code changes rows or publishes an event on `branch`, or may do so."""
-    call = call_of(branch)
-    if call is not None and call.history.position:
-        call.history.add(Writes(call.history.position, _running_blocks(call), is_certain))
 
 
 def report_losses(call: RunningCall) -> None:
@@ -103,23 +55,6 @@ async def _succeeds(release: Callable[[], Awaitable[None]]) -> bool:
     except Exception:  # noqa: BLE001  # a statement has failed, so only a rollback lets the transaction continue
         return False
     return True
-
-
-def _running_blocks(call: RunningCall) -> Blocks | None:
-    task = _task_of(call)
-    if task is None:  # a thread or a shared worker may be acting for any block
-        return None
-    return entered_blocks.get() + tuple(each for each in call.history.delegating if task in each.workers)
-
-
-def _task_of(call: RunningCall) -> AnyTask | None:
-    """The running task, if it belongs to `call`."""
-    if call.task is None or call is not current_call.get():
-        return None
-    try:
-        return asyncio.current_task()
-    except RuntimeError:  # a thread has a copy of the context
-        return None
 
 
 class RollbackGuard:
@@ -154,7 +89,7 @@ class RollbackGuard:
         """Awaits and records a statement of the block's session, which any task may use."""
         self.enter()
         call = call_of(self._branch)
-        return await (statement if call is None else _run_write(call, effect, statement, effect_given))
+        return await (statement if call is None else run_write(call, effect, statement, effect_given))
 
     def note_discarded_changes(self) -> None:
         """Records that the block's session discards changes that it has not flushed."""
@@ -162,7 +97,7 @@ class RollbackGuard:
         if call is not None and self._is_accidental(self._first_position):
             self.enter()
             loss = _LOST_BY_GENERATOR.format(name=self._name)
-            call.history.add(Writes(call.history.position, _running_blocks(call), is_left_on_purpose(), loss))
+            call.history.add(Writes(call.history.position, running_blocks(call), is_left_on_purpose(), loss))
 
     def note_savepoint(self) -> int:
         """Records a savepoint that the block has just set, and returns its position."""
@@ -170,7 +105,7 @@ class RollbackGuard:
         call = call_of(self._branch)
         if call is None:
             return 0
-        self._opener = self._opener or _task_of(call)
+        self._opener = self._opener or task_of(call)
         if call.tree.has_tasks:
             self._adopt_workers(call)
         position = call.history.add_savepoint()
@@ -235,6 +170,6 @@ class RollbackGuard:
 
     def _adopt_workers(self, call: RunningCall) -> None:
         """Assumes that the queue workers which the running task has started work for this block."""
-        self._block.workers.update(filter(is_queue_worker, call.tree.created_by(_task_of(call))))
+        self._block.workers.update(filter(is_queue_worker, call.tree.created_by(task_of(call))))
         if self._block.workers and self._block not in call.history.delegating:
             call.history.delegating = (*(each for each in call.history.delegating if not each.is_left), self._block)

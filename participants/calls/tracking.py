@@ -12,9 +12,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from .outcomes import Refuse
-from .rollbacks import run_noted
 from .running import RunningCall, call_of, current_call, used_too_late
 from .write_recognition import may_write
+from .write_recording import run_noted
 
 _T = TypeVar("_T")
 _Statement = TypeVar("_Statement", bound=Callable[..., Coroutine[Any, Any, Any]])

@@ -12,8 +12,8 @@ from outlast.coordinator.reading.json_text import json_of, nested_too_deeply
 from outlast.coordinator.reading.names import fault_of
 from outlast.coordinator.reading.references import MARK
 
-from ..calls.rollbacks import note_write
 from ..calls.running import used_too_late
+from ..calls.write_recording import note_write
 
 DELIVERED: Final = "outlast.delivered"
 """The name of the operation that deletes a delivered event from its table, and of the saga step that runs it."""

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from asyncpg.connection import _ConnectionProxy
 
-from ..calls.rollbacks import note_statement, note_write
+from ..calls.write_recording import note_statement, note_write
 from .savepoints import Savepoints, mentions_savepoints
 
 _RUN_SQL: Final = frozenset({"execute", "executemany", "fetch", "fetchmany", "fetchrow", "fetchval"})

@@ -24,9 +24,10 @@ from outlast.coordinator.protocol.messages import Done, Prepare, Prepared, ReadO
 
 from ..blockers import LOCKED
 from ..calls.commit_hooks import Collector, after_commit, after_decision
-from ..calls.rollbacks import RollbackGuard, note_statement
+from ..calls.rollbacks import RollbackGuard
 from ..calls.running import used_too_late
 from ..calls.tracking import tracked
+from ..calls.write_recording import note_statement
 from ..events.event import Delay, Key, published
 from ..manager import BranchId
 from ..operations import After, Operations, Refuse, outcome_of, refusal_of, result_of
