@@ -259,11 +259,7 @@ def test_a_damaged_file(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> N
 
 
 def test_an_unreachable_node_is_reported(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("tx.PATIENCE_S", "tx._MARGIN_S", "tx.listing.PATIENCE_S"):
-        monkeypatch.setattr(f"outlast.cluster.commands.{name}", 0.05)
-    # On a slow machine, such a short attempt could time out before it is refused, and then its outcome is unknown.
-    once = Caller.once
-    monkeypatch.setattr(Caller, "once", lambda *args, **options: once(*args, **options | {"within_s": 60}))
+    monkeypatch.setattr("outlast.cluster.http_client._LEAST_TRY_S", 1e6)  # there is never time for a second attempt
     # No connection succeeded, so it is certain that nothing was done.
     for words in (["list"], ["submit", "--branch", "a={}", "--timeout", "0.01"]):
         said = complaint(capsys, 1, "tx", *words, "--url", "http://127.0.0.1:9", "--url", "http://127.0.0.1:10")

@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 
 import aiohttp
+import pytest
 
 from tests.support.clocks import time_by_turns
 from tests.support.nodes import QUICK, configs, running
@@ -36,8 +37,9 @@ async def test_clients_that_wait_hold_up_a_stop_for_its_grace_and_no_longer(scri
         raise AssertionError("there is nothing that it could have been told")
 
 
-async def test_a_stopping_node_sends_connection_close() -> None:
+async def test_a_stopping_node_sends_connection_close(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else the next request would be lost, and its client could not know whether it was done."""
+    monkeypatch.setattr("outlast.coordinator.serving.http_server._LAST_REQUESTS_S", 2.0)
     ends: list[bytes] = []
 
     async def client(port: int) -> None:

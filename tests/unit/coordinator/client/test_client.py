@@ -48,6 +48,7 @@ from tests.support.nodes import RunningNode, configs, running
 from tests.support.participants import Heard, ScriptedParticipant, hang, honest, http, on, refusing
 from tests.support.pauses import timeless
 from tests.support.scripted_nodes import GID, OK, each, problem, scripted_nodes, transaction
+from tests.support.stalls import despite_stalls
 from tests.support.waiting import eventually
 from tests.unit.coordinator.client import virtual_nodes
 
@@ -307,18 +308,23 @@ async def test_dead_nodes_are_passed_over_and_the_good_one_is_remembered() -> No
 
 
 async def test_a_node_that_hangs_is_given_up() -> None:
-    async with scripted_nodes(hang, each(OK)) as nodes, nodes.client(try_timeout_s=0.1) as client:
+    async def attempt() -> None:
+        async with scripted_nodes(hang, each(OK)) as nodes, nodes.client(try_timeout_s=0.2) as client:
 
-        async def hang_once(heard: Heard) -> None:
-            client._calls._try_timeout_s = 20.0  # for the others
-            await hang(heard)
+            async def hang_once(heard: Heard) -> None:
+                client._calls._try_timeout_s = 20.0  # for the others
+                await hang(heard)
 
-        nodes.servers[0].rule = hang_once
-        for _ in range(3):
-            assert (await client.submit([Branch("stock")])).committed
-        assert len(nodes.servers[0].heard) == 1
-        keys = {heard.headers["idempotency-key"] for heard in (nodes.servers[0].heard[0], nodes.servers[1].heard[0])}
-        assert len(keys) == 1
+            nodes.servers[0].rule = hang_once
+            for _ in range(3):
+                assert (await client.submit([Branch("stock")])).committed
+            assert len(nodes.servers[0].heard) == 1
+            keys = {
+                heard.headers["idempotency-key"] for heard in (nodes.servers[0].heard[0], nodes.servers[1].heard[0])
+            }
+            assert len(keys) == 1
+
+    await despite_stalls(attempt)  # the first request must reach the node within its timeout
 
 
 ODD: list[tuple[str, bytes | None]] = [

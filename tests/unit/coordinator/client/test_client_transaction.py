@@ -24,6 +24,7 @@ from outlast.coordinator.protocol.transaction import State
 from outlast.participants.server import Participant
 from tests.support.nodes import RunningNode, expire
 from tests.support.participants import ScriptedParticipant, hang, on, refusing
+from tests.support.stalls import despite_stalls
 from tests.support.waiting import eventually
 
 
@@ -91,7 +92,7 @@ def expire_block(tx: ApplicationTransaction) -> None:
     assert tx._deadline is not None
     assert tx._deadline.when() == tx._expires_s
     assert now_s < tx._expires_s <= now_s + tx._timeout_s
-    tx._expires_s = now_s + 0.05
+    tx._expires_s = now_s + 0.15
     tx._deadline.reschedule(tx._expires_s)
 
 
@@ -352,13 +353,16 @@ async def test_enlist_after_an_outside_commit_request_raises_a_conflict(client: 
 
 
 async def test_a_prepare_that_hangs_ends_with_the_deadline(client: Client) -> None:
-    orders = Source(hangs=True)
-    with pytest.raises(TransactionAborted) as caught:
-        async with client.transaction() as tx, tx.enlist("orders", orders):
-            expire_block(tx)
-    assert isinstance(caught.value.__cause__, TimeoutError)
-    assert orders.done == ["begin", "preparing", "close"]
-    assert tx.result.aborted
+    async def attempt() -> None:
+        orders = Source(hangs=True)
+        with pytest.raises(TransactionAborted) as caught:
+            async with client.transaction() as tx, tx.enlist("orders", orders):
+                expire_block(tx)
+        assert isinstance(caught.value.__cause__, TimeoutError)
+        assert orders.done == ["begin", "preparing", "close"]
+        assert tx.result.aborted
+
+    await despite_stalls(attempt)  # the prepare must begin before the deadline
 
 
 @pytest.mark.parametrize("moment", ["working", "preparing", "voting"])

@@ -293,7 +293,8 @@ async def cluster(*, token: str | None = None) -> AsyncIterator[tuple[Replicas, 
 
 
 @pytest.mark.parametrize("path", ["/v1/backup", "/v1/participants", "/v1/transactions/test-1-99"])
-async def test_head_has_the_status_and_length_of_get_and_no_body(path: str) -> None:
+async def test_head_has_the_status_and_length_of_get_and_no_body(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outlast.coordinator.http.relay.LEADER_PATIENCE_S", 100.0)
     async with cluster() as (_, (leader, follower, _)):
         for node in (leader, follower):
             got = await node.call("GET", path)

@@ -109,6 +109,7 @@ async def test_one_query_serves_all_branches_and_checks_stop_when_they_end(datab
     for work in works:
         watch.end(work)
     assert watch.blockers() == []
+    watch._lock_within_s = 60.0  # the observation stays valid however long the machine stalls
     assert (await watch.explain(NoLock(), works[3])).reason.startswith("locked: stock: held by transaction shop-3-18")
     await eventually(lambda: watch._timer is None, "nothing is left to look at")
 
