@@ -119,7 +119,7 @@ def atomic(*aliases: str, **options: Any) -> Iterator[SyncTransaction]:
 
 
 def _leave_assumed_role(connection: Any) -> None:
-    """Switches to the service's role, because only the role that prepares a transaction can finish it."""
+    """Switches to the service's role, because the assumed role may lack privileges on Outlast's tables."""
     if connection.vendor == "postgresql" and connection.settings_dict["OPTIONS"].get("assume_role"):
         with connection.cursor() as cursor:
             cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")  # deferred triggers still need the assumed role

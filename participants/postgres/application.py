@@ -11,8 +11,8 @@ These statements run on the application's connection:
 The marker (see `names`) is the last change, so an abort of the branch does not wait for the application's locks. After
 an abort the marker's insert fails, and the work is rolled back with it.
 
-The application and the participant's server must connect as the same user, because PostgreSQL lets no other user finish
-a prepared transaction. Use `Postgres(pool, schema="app")` if Outlast's tables are not in `public`.
+The participant's user must be the role that prepares the branch, or a member of that role (see `decisions`).
+Use `Postgres(pool, schema="app")` if Outlast's tables are not in `public`.
 """
 
 import asyncio

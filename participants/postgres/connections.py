@@ -170,11 +170,14 @@ class Connections:
         async with self.borrow(f"cannot check whether {name} exists", Rank.LISTING) as connection:
             return bool((await connection.rows(find, (f"{identifier(self._schema)}.{name}",)))[0][0])
 
-    async def execute(self, statement: str, rank: Rank) -> str:
-        """Runs one statement, and returns its command tag. A faster equivalent of `borrow`, used by every branch."""
+    async def execute(self, statement: str, rank: Rank, role: str | None = None) -> str:
+        """Runs one statement, and returns its command tag. A faster equivalent of `borrow`, used by every branch.
+
+        role: the role that runs the statement, instead of the participant's own.
+        """
         connection = await self.finishers.acquire(None, 2 * self.timeout_s, rank)
         try:
-            tag = str(await connection.execute(statement))
+            tag = str(await (connection.execute(statement) if role is None else _run_as(role, connection, statement)))
         except LOST as error:
             connection.terminate()
             raise unavailable("the connection was lost", error) from error
@@ -204,6 +207,18 @@ class Connections:
         task = asyncio.get_running_loop().create_task(self.end(pid))
         self._ending.add(task)
         task.add_done_callback(self._ending.discard)
+
+
+async def _run_as(role: str, connection: Any, statement: str) -> Any:
+    """Sends the statements separately, because `COMMIT PREPARED` must be alone in its query."""
+    try:
+        await connection.execute(f"SET ROLE {identifier(role)}")
+        tag = await connection.execute(statement)
+        await connection.execute("RESET ROLE")
+    except asyncpg.PostgresError:
+        connection.terminate()  # so that nobody borrows it with that role
+        raise
+    return tag
 
 
 def _believe_no_more(connection: Any, message: Any) -> None:

@@ -22,7 +22,7 @@ from ..prepared.database import PreparedDatabase
 from ..prepared.lock_watch import LockWatch, Wait
 from ..prepared.settings import PreparedSettings
 from .connections import END_WITHIN_MS, Connections
-from .decisions import Decisions
+from .decisions import CAN_FINISH, Decisions
 from .dialect import dialect
 from .holders import waits
 from .local_transactions import PostgresTransactions
@@ -82,19 +82,19 @@ class PostgresDatabase(PreparedDatabase):
 
     async def _list(self, connection: Connection) -> Mapping[BranchId, _Listed]:
         rows = await connection.rows(
-            "SELECT gid, owner = current_user, owner, extract(epoch FROM prepared)::float8"
+            f"SELECT gid, {CAN_FINISH}, owner, extract(epoch FROM prepared)::float8"  # noqa: S608
             " FROM pg_prepared_xacts WHERE database = current_database() AND starts_with(gid, %s) ORDER BY prepared",
             (PREFIX,),
         )
         found = {}
         for name, ours, owner, at in rows:
             if (key := branch_of(name)) is not None:
-                why = None if ours else f"was prepared by user {owner}, and only that user can finish it"
+                why = None if ours else f"was prepared by user {owner}: GRANT that role to the participant's user"
                 found[key] = _Listed(at, why)
         return found
 
     async def prepared(self) -> Sequence[InDoubt]:
-        """The prepared branches of this database and this user, oldest first."""
+        """The prepared branches of this database that this user can finish, oldest first."""
         ours = (await self._ours()).items()
         return [InDoubt(gid=key.gid, branch=key.branch, prepared_at=its.at) for key, its in ours]
 

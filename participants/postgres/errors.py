@@ -16,6 +16,7 @@ from .dial import said
 
 DUPLICATE_NAME: Final = "42710"
 NO_SUCH_NAME: Final = "42704"
+NO_PRIVILEGE: Final = "42501"
 BUSY_OR_OFF: Final = "55000"
 UNIQUE_VIOLATION: Final = "23505"
 NOT_NULL_VIOLATION: Final = "23502"

@@ -6,7 +6,7 @@ A successful branch takes these round trips, besides the operation's own stateme
     RESET ROLE; EXECUTE outlast_mark(...); RESET ALL; PREPARE TRANSACTION '...'     one round trip, one sync
     COMMIT PREPARED '<branch>' (`decisions`)                                        one round trip, one sync
 
-Only the user who was current at the prepare can finish a branch, so an operation's SET ROLE is reset before the marker.
+An operation's SET ROLE is reset before the marker, so that the participant's own user writes it and owns the branch.
 
 A branch that changed nothing has no transaction id. It is not prepared, which would cost two syncs, but rolled back,
 which also discards side effects such as NOTIFY. Its read-only row is inserted in a separate transaction, which waits

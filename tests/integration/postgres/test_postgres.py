@@ -318,24 +318,6 @@ async def test_no_marker_can_be_inserted_after_its_tombstone_is_pruned(bench, mo
     assert await bench.held() == set()
 
 
-async def test_a_branch_that_another_user_prepared_is_an_alarm(bench, postgres):
-    user = f"user_{uuid.uuid4().hex[:8]}"
-    await bench.other.execute(
-        f"CREATE USER {user}; GRANT USAGE ON SCHEMA public TO {user};"
-        f" GRANT ALL ON ALL TABLES IN SCHEMA public TO {user}"
-    )
-    theirs = await asyncpg.connect(bench.dsn, user=user)
-    gid = bench.gid()
-    await theirs.execute(f"BEGIN; UPDATE account SET balance = 1; {marker_statement(gid, 'b')}; {prepare_as(gid)}")
-    assert await bench.manager.in_doubt() == []
-    for message in (bench.prepare(gid, op="outlast.enlisted"), bench.commit(gid), bench.abort(gid)):
-        with pytest.raises(Unavailable, match=f"ALARM: .* user {user}"):
-            await message
-    await theirs.execute(f"ROLLBACK PREPARED '{prepared_name(gid)}'")
-    await theirs.close()
-    assert await bench.abort(gid) == acked(gid)
-
-
 @pytest.mark.parametrize("how", ["SET LOCAL ROLE", "SET ROLE"])
 async def test_the_participant_can_finish_a_branch_whose_operation_changed_its_role(dsn, postgres, how):
     plain, role = (f"user_{uuid.uuid4().hex[:8]}" for _ in range(2))
