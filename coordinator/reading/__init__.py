@@ -1,15 +1,16 @@
 """Parses and validates user input, for nodes, participants and the command line.
 
-addresses    hosts, ports and URLs
-names        names of clusters, nodes, participants and branches
-environment  environment variables
-files        paths, and files that hold secrets
-pem          explains common mistakes in certificate and key files
-json_text    JSON, without rounding numbers
-annotations  the members of unions, and the fields of classes
-conversion   converts JSON values to annotated types
-round_trip   checks that a typed value would arrive unchanged
-references   references in a saga's payloads to the results of earlier steps
+addresses       hosts, ports and URLs
+names           names of clusters, nodes, participants and branches
+environment     environment variables
+files           paths, and files that hold secrets
+pem             explains common mistakes in certificate and key files
+json_text       JSON, without rounding numbers
+annotations     the members of unions, and the fields of classes
+conversion      converts JSON values to annotated types
+converted_keys  the dict that conversion returns if it has changed the keys
+round_trip      checks that a typed value would arrive unchanged
+references      references in a saga's payloads to the results of earlier steps
 
 Each module rejects bad input with a message that says what is wrong.
 """

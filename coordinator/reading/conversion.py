@@ -23,6 +23,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from .annotations import alternatives, bare_types, class_of, fields_in, is_pydantic
+from .converted_keys import ConvertedKeys
 from .json_text import ADDRESS_TYPES, ExactFloat, json_of, json_plain, json_value, whole
 
 _log = logging.getLogger(__name__)
@@ -180,7 +181,13 @@ def _dict(keys: Converter, items: Converter, value: Any) -> Any:
         return NotImplemented
     if str in keys.unchanged and items.unchanged.issuperset(map(type, value.values())):
         return value
-    return {_key(keys, key): _part(items, each, key) for key, each in value.items()}
+    aliases = {name: _key(keys, name) for name in value}
+    converted = {key: _part(items, value[name], name) for name, key in aliases.items()}
+    if converted.keys() == value.keys():
+        return converted
+    with_aliases = ConvertedKeys(converted)
+    with_aliases.aliases = aliases
+    return with_aliases
 
 
 def _key(keys: Converter, key: str) -> Any:

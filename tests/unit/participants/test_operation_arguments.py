@@ -1,7 +1,10 @@
 """Arguments and results arrive as the types that their annotations name."""
 
+import copy
+import json
+import pickle
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -168,6 +171,33 @@ def test_every_result_can_be_read_as_an_argument_and_as_done(hint, value, caplog
 )
 def test_a_number_keeps_every_digit(hint, text, read):
     assert str(read(echoing(hint).run(None, payload(text)))) == LONG
+
+
+@pytest.mark.parametrize("key", [7, UUID(int=7), date(2026, 1, 7), Color.RED])
+def test_a_converted_key_can_still_be_looked_up_by_its_json_string(key):
+    """Programs written for 0.2.0 do so, because they received the keys unconverted."""
+    text = result_of({key: 2}).decode()
+    (name,) = json.loads(text)
+    operations = echoing(dict[type(key), int])
+    for stock in (operations.run(None, payload(text)), *undone(operations, text)):
+        assert (stock[name], stock.get(name), stock.setdefault(name, 0), name in stock) == (2, 2, 2, True)
+        assert (stock.get("8"), stock.get("8", 0), "8" in stock) == (None, 0, False)
+        stock[name] += 1
+        assert list(stock.items()) == [(key, 3)]
+        assert stock.pop(name) == 3
+        stock[key] = 4
+        del stock[name]
+        assert stock == {}
+
+
+def test_a_dict_with_converted_keys_can_be_copied_and_serialized():
+    stock = echoing(dict[int, int]).run(None, payload('{"7":2}'))
+    for duplicate in (copy.copy(stock), copy.deepcopy(stock), pickle.loads(pickle.dumps(stock))):
+        assert (duplicate, duplicate["7"]) == ({7: 2}, 2)
+    assert asdict(Mixed(None, None, stock))["waits"] == {7: 2}
+    assert pydantic.TypeAdapter(dict[int, int]).validate_python(stock, strict=True) == {7: 2}
+    assert json.dumps(stock) == '{"7": 2}'
+    assert result_of(stock) == msgspec.json.encode(stock) == b'{"7":2}'
 
 
 @pytest.mark.parametrize(
