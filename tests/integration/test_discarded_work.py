@@ -18,22 +18,14 @@ from tests.support.accounts import Account
 from tests.support.mariadb_bench import bench as mariadb_bench
 from tests.support.postgres_bench import bench as postgres_bench
 from tests.support.roles import PAY, ROLES, run_as
-from tests.support.sqlite_bench import SqliteBench
+from tests.support.sqlite_bench import bench as sqlite_bench
 
 pytest_plugins = ["tests.support.postgres", "tests.support.mariadb_fixtures"]
 
-__all__ = ["mariadb_bench", "postgres_bench"]
+__all__ = ["mariadb_bench", "postgres_bench", "sqlite_bench"]
 
 WITHIN_S = 10
 DUPLICATE = "INSERT INTO account (name, balance) VALUES ('ann', 1)"
-
-
-@pytest.fixture
-async def sqlite_bench(tmp_path):
-    bench = SqliteBench(tmp_path)
-    await bench.start()
-    yield bench
-    await bench.stop()
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import apsw
+import pytest
 
 from outlast.participants.manager import InDoubt
 from outlast.participants.operations import Operations, Refuse
@@ -114,3 +115,11 @@ class SqliteBench(Bench):
 
     async def balance(self, account: str) -> int:
         return self.other.execute("SELECT balance FROM account WHERE name = ?", (account,)).get
+
+
+@pytest.fixture
+async def bench(tmp_path):
+    bench = SqliteBench(tmp_path)
+    await bench.start()
+    yield bench
+    await bench.stop()

@@ -4,15 +4,9 @@ import pytest
 
 from outlast.participants.calls import running
 from tests.support.roles import PAY, ROLES, run_as
-from tests.support.sqlite_bench import SqliteBench
+from tests.support.sqlite_bench import bench
 
-
-@pytest.fixture
-async def bench(tmp_path):
-    bench = SqliteBench(tmp_path)
-    await bench.start()
-    yield bench
-    await bench.stop()
+__all__ = ["bench"]  # a fixture
 
 
 async def pay(branch):

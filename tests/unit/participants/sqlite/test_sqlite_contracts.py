@@ -5,16 +5,10 @@ import pytest
 from tests.support.migration_contract import MigrationContract
 from tests.support.outbox_contract import OutboxContract
 from tests.support.reservation_contract import ReservationContract
-from tests.support.sqlite_bench import SqliteBench
+from tests.support.sqlite_bench import bench
 from tests.support.step_contract import StepContract
 
-
-@pytest.fixture
-async def bench(tmp_path):
-    bench = SqliteBench(tmp_path)
-    await bench.start()
-    yield bench
-    await bench.stop()
+__all__ = ["bench"]  # a fixture
 
 
 class TestSqliteSteps(StepContract):

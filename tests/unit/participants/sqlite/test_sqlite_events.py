@@ -9,15 +9,9 @@ import pytest
 from outlast.coordinator.protocol.messages import Prepared, Refused
 from tests.support.outbox_contract import heard, moved
 from tests.support.prepared_contract import acked
-from tests.support.sqlite_bench import SqliteBench
+from tests.support.sqlite_bench import bench
 
-
-@pytest.fixture
-async def bench(tmp_path):
-    bench = SqliteBench(tmp_path)
-    await bench.start()
-    yield bench
-    await bench.stop()
+__all__ = ["bench"]  # a fixture
 
 
 @pytest.fixture
