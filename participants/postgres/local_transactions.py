@@ -18,7 +18,7 @@ from .connection import PostgresConnection, numbered
 from .connections import Connections
 from .errors import unavailable
 from .pool import LOST
-from .runner import OWN_USER, Runner, named
+from .runner import END_OF_OPERATION, Runner, named
 
 _T = TypeVar("_T")
 
@@ -60,7 +60,7 @@ class PostgresTransactions(Transactions):
     async def _commit(self, key: BranchId, take: str, work: Work[_T], connection: Any, within_s: float) -> _T:
         await self._prepare(connection)
         result, changes = await self._operate(key, take, work, connection, within_s)
-        last = "; ".join((OWN_USER, "SET CONSTRAINTS ALL IMMEDIATE", *changes, _TIDY_SESSION, named(key), "COMMIT"))
+        last = "; ".join((END_OF_OPERATION, *changes, _TIDY_SESSION, named(key), "COMMIT"))
         await self._runner.end(connection, key, last, "COMMIT", what="changed")
         return result
 

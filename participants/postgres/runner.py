@@ -54,6 +54,22 @@ _T = TypeVar("_T")
 OWN_USER: Final = "RESET SESSION AUTHORIZATION; RESET ROLE"
 """Undoes an operation's change of user or role."""
 
+END_OF_OPERATION: Final = f"SET CONSTRAINTS ALL IMMEDIATE; {OWN_USER}"
+"""Runs the deferred triggers, and only then leaves the operation's role.
+
+Before PostgreSQL 18, a deferred trigger runs as the role that is current when it fires. Under another role, row-level
+security could hide the rows that the trigger has to check.
+"""
+
+_SAVE_ROLE: Final = (
+    "SELECT set_config('outlast.session_user', session_user, true),"
+    " set_config('outlast.role', current_setting('role'), true)"
+)
+_RESTORE_ROLE: Final = (
+    "SELECT set_config('session_authorization', current_setting('outlast.session_user'), true),"
+    " set_config('role', current_setting('outlast.role'), true)"
+)
+
 
 class Runner:
     """Runs the operations of branches. `watch` finds the holders of the locks that they wait for."""
@@ -145,7 +161,9 @@ class Runner:
             await self._require_own(connection, session, about)
             if branch.events:
                 # Inserted last, when the branch holds its locks, so that event numbers follow the commit order.
-                await connection.execute(f"{OWN_USER}; {publication(self._dialect, branch.events)}")
+                # The operation's role may lack the privilege, but its deferred triggers have yet to run.
+                insert = publication(self._dialect, branch.events)
+                await connection.execute(f"{_SAVE_ROLE}; {OWN_USER}; {insert}; {_RESTORE_ROLE}")
             return result
         except asyncpg.PostgresError as error:
             if _is_lost(connection, error):

@@ -24,7 +24,7 @@ from .dial import Dialer
 from .dsn import address_of
 from .errors import refusal
 from .pool import LOST
-from .runner import OWN_USER
+from .runner import END_OF_OPERATION
 
 _BEGIN: Final = (
     "BEGIN READ WRITE; DECLARE outlast_guard CURSOR WITH HOLD FOR"
@@ -64,7 +64,7 @@ class PostgresSandbox(Sandbox):
     """A sandbox on one connection. `begin` opens it, and raises `Misconfigured` and `Unavailable`."""
 
     # Check deferred constraints, as a commit would.
-    _last = f"{OWN_USER}; SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED; RELEASE SAVEPOINT outlast_step"
+    _last = f"{END_OF_OPERATION}; SET CONSTRAINTS ALL DEFERRED; RELEASE SAVEPOINT outlast_step"
     _refusal = staticmethod(refusal)
     _connection: Any = None
 

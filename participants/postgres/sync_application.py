@@ -16,6 +16,8 @@ from .names import literal, marker_statement, session_name, transaction_name
 class SyncPostgres(SyncEnlisted):
     """A branch on a psycopg connection or pool."""
 
+    _WHY_IN_TRANSACTION = "as it is after any statement: commit before you enlist it"
+
     def begin(self, gid: str, branch: str, left_s: float) -> Any:
         """Opens the branch's transaction, and names the session after the branch."""
         self._name = session_name(gid, branch)
@@ -50,9 +52,7 @@ class SyncPostgres(SyncEnlisted):
 
     def _timeouts_ms(self) -> Any:
         if self._driver.info.transaction_status:
-            raise ValueError(
-                "the connection is in a transaction already, as it is after any statement: commit before you enlist it"
-            )
+            raise ValueError(f"the connection is in a transaction already, {self._WHY_IN_TRANSACTION}")
         autocommit = self._driver.autocommit
         try:
             self._driver.autocommit = True
@@ -103,3 +103,8 @@ class DjangoBranch(OnDjango, SyncPostgres):
 
 class SessionBranch(OnSession, SyncPostgres):
     """A branch in which a SQLAlchemy session works."""
+
+    _WHY_IN_TRANSACTION = (
+        "probably because an event listener of the engine has run SQL. Move that SQL to the session's `after_begin`"
+        " event, or commit at the end of a `connect` listener"
+    )

@@ -28,7 +28,7 @@ from ..prepared.branch_rows import KeyTaken
 from ..prepared.settings import PreparedSettings
 from .branch import PostgresBranch
 from .names import identifier, literal, marker_insert, transaction_name
-from .runner import OWN_USER, Runner, named
+from .runner import END_OF_OPERATION, OWN_USER, Runner, named
 
 _LAZILY: Final = (
     "set_config('synchronous_commit', CASE current_setting('synchronous_standby_names') WHEN '' THEN 'off'"
@@ -92,7 +92,7 @@ class Work:
         shown = None if result is None else result.decode()
         values = f"{literal(gid.cluster)}, {gid.number}, {literal(key.branch)}, {literal(shown)}"
         if prepares:
-            last = f"{OWN_USER}; SET CONSTRAINTS ALL IMMEDIATE; EXECUTE outlast_mark({values}); RESET ALL; {named(key)}"
+            last = f"{END_OF_OPERATION}; EXECUTE outlast_mark({values}); RESET ALL; {named(key)}"
             last += f"; PREPARE TRANSACTION '{transaction_name(*key)}'"
         else:
             last = f"{OWN_USER}; RESET ALL; COMMIT" if serializable else "ROLLBACK"

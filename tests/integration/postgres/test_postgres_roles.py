@@ -1,12 +1,19 @@
-"""Branches that an application prepares under another role than the participant's, as it does after SET ROLE."""
+"""Operations and applications that switch to another role than the participant's, with SET ROLE.
 
+PostgreSQL 18 has changed the role that deferred triggers run as, so `.ci/run` also runs this file on PostgreSQL 14.
+"""
+
+import asyncio
 import contextlib
 import uuid
 from dataclasses import dataclass
 
 import asyncpg
 import pytest
+from sqlalchemy import create_engine, event, make_url, text
+from sqlalchemy.orm import sessionmaker
 
+from outlast import SyncClient
 from outlast.coordinator.client import Client
 from outlast.coordinator.protocol.messages import Prepared
 from outlast.participants.manager import Unavailable
@@ -15,6 +22,7 @@ from outlast.participants.server import start
 from outlast.participants.settings import ServerSettings
 from tests.support.postgres_bench import PostgresBench, bench_on
 from tests.support.prepared_contract import acked
+from tests.support.roles import PAY, ROLES, run_as
 
 pytest_plugins = ["tests.support.postgres"]
 
@@ -41,8 +49,9 @@ async def bench(dsn, postgres, roles):
     async with bench_on(dsn) as admin:
         await admin.stop()
         await admin.other.execute(
-            f'CREATE USER {roles.service}; CREATE USER {roles.stranger}; CREATE ROLE "{roles.tenant}";'
+            f'CREATE USER {roles.service} NOINHERIT; CREATE USER {roles.stranger}; CREATE ROLE "{roles.tenant}";'
             f' GRANT "{roles.tenant}" TO {roles.service}; GRANT USAGE ON SCHEMA public TO {everyone};'
+            f" GRANT CREATE ON SCHEMA public TO {roles.service};"
             f" GRANT ALL ON account TO {everyone}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {roles.service};"
             f" GRANT SELECT, INSERT ON outlast_branches TO {everyone}; GRANT SELECT ON outlast_horizons TO {everyone}"
         )
@@ -124,3 +133,60 @@ async def test_an_application_can_use_row_level_security_with_set_role(bench, ro
     assert (result.ended, result.committed) == (True, not fails)
     assert [await bench.balance(name) for name in ("ann", "bob")] == [100 if fails else 1, 100]
     assert await bench.held() == set()
+
+
+NO_OVERDRAFT = """
+    ALTER TABLE account ENABLE ROW LEVEL SECURITY;
+    CREATE POLICY own ON account TO "{tenant}" USING (name = 'ann');
+    CREATE FUNCTION no_overdraft() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+        IF EXISTS (SELECT FROM account WHERE balance < 0) THEN
+            RAISE check_violation USING CONSTRAINT = 'no_overdraft';
+        END IF;
+        RETURN NULL;
+    END $$;
+    CREATE CONSTRAINT TRIGGER no_overdraft AFTER UPDATE ON account DEFERRABLE INITIALLY DEFERRED
+        FOR EACH ROW EXECUTE FUNCTION no_overdraft()
+"""
+
+
+@pytest.mark.parametrize("publishes", [False, True])
+@pytest.mark.parametrize("how", ["SET LOCAL ROLE", "SET ROLE"])
+async def test_a_deferred_trigger_runs_as_the_role_of_its_operation(bench, roles, how, publishes):
+    """Row-level security hides all accounts from the participant's own user, so for that user the check would pass."""
+    await bench.other.execute(NO_OVERDRAFT.format(tenant=roles.tenant))
+
+    def running(statement):
+        async def function(branch):
+            assert await branch.fetchval("SELECT current_user") == roles.service
+            await branch.execute(f'{how} "{roles.tenant}"')
+            await branch.execute(statement)
+            if publishes:
+                branch.publish("paid", "ann", {})
+
+        return function
+
+    for role in ROLES:
+        assert await run_as(bench, role, running(PAY)) is None
+        reason = await run_as(bench, role, running("UPDATE account SET balance = -1"))
+        assert "no_overdraft" in str(reason), role
+    assert await bench.balance("ann") == 100 - len(ROLES)
+
+
+async def test_an_engine_listener_that_sets_the_role_is_named_in_the_error(bench, roles, node):
+    engine = create_engine(make_url(bench.dsn).set(drivername="postgresql+psycopg"))
+    event.listen(engine, "begin", lambda connection: connection.exec_driver_sql(f'SET LOCAL ROLE "{roles.tenant}"'))
+
+    def pay():
+        sessions = sessionmaker(engine)
+        with SyncClient([node.url]) as client, client.transaction() as tx, tx.enlist("bank", sessions) as session:
+            session.execute(text(PAY))
+
+    participant = await start(bench.new_manager(), settings=ServerSettings(coordinators=(node.url,)))
+    try:
+        await node.register("bank", participant.url)
+        with pytest.raises(ValueError, match="an event listener of the engine"):
+            await asyncio.to_thread(pay)
+    finally:
+        engine.dispose()
+        await participant.stop()
+    assert await bench.balance("ann") == 100
