@@ -65,6 +65,8 @@ class RollbackGuard:
         self._block = Block()
         self._opener: AnyTask | None = None
         self._first_position = 0
+        self._added_position = 0
+        """The position at which an object was last added to the block's session."""
         self._set_by_cleanup: set[int] = set()
         """The positions of the savepoints that a generator's cleanup has set."""
 
@@ -91,13 +93,20 @@ class RollbackGuard:
         call = call_of(self._branch)
         return await (statement if call is None else run_write(call, effect, statement, effect_given))
 
+    def note_added_object(self) -> None:
+        """Records that the function has added an object to the block's session. A generator's cleanup is ignored."""
+        if (call := call_of(self._branch)) is not None and current_drop.get() is None:
+            self._added_position = call.history.position
+
     def note_discarded_changes(self) -> None:
         """Records that the block's session discards changes that it has not flushed."""
-        call = call_of(self._branch)
+        call, drop = call_of(self._branch), current_drop.get()
         if call is not None and self._is_accidental(self._first_position):
             self.enter()
+            # `session = await anext(get_session(branch))` drops the generator before the session is used.
+            is_certain = is_left_on_purpose() or (drop is not None and self._added_position >= drop.position)
             loss = _LOST_BY_GENERATOR.format(name=self._name)
-            call.history.add(Writes(call.history.position, running_blocks(call), is_left_on_purpose(), loss))
+            call.history.add(Writes(call.history.position, running_blocks(call), is_certain, loss))
 
     def note_savepoint(self) -> int:
         """Records a savepoint that the block has just set, and returns its position."""

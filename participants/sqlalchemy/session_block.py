@@ -238,6 +238,11 @@ def _after_flush(session: BranchSession, _context: Any) -> None:
     session.note_changes()
 
 
+@event.listens_for(BranchSession, "transient_to_pending")
+def _transient_to_pending(session: BranchSession, _instance: Any) -> None:
+    session.block.guard.note_added_object()
+
+
 @event.listens_for(BranchSession, "pending_to_persistent")
 def _pending_to_persistent(session: BranchSession, instance: Any) -> None:
     session.readded.inserted(instance)

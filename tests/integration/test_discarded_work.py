@@ -19,6 +19,7 @@ from tests.support.mariadb_bench import bench as mariadb_bench
 from tests.support.postgres_bench import bench as postgres_bench
 from tests.support.roles import PAY, ROLES, run_as
 from tests.support.sqlite_bench import bench as sqlite_bench
+from tests.support.waiting import eventually
 
 pytest_plugins = ["tests.support.postgres", "tests.support.mariadb_fixtures"]
 
@@ -900,3 +901,19 @@ async def test_an_exception_may_close_a_generator_and_roll_back_its_work(bench):
             raise LookupError
 
     assert await outcome(bench, function) == (None, 1)
+
+
+@on("postgres", "mariadb")
+@pytest.mark.parametrize(("is_closed", "reason"), [(False, "work_discarded"), (True, "not_entered")])
+async def test_an_object_added_after_its_generator_was_dropped_must_not_be_lost(bench, is_closed, reason):
+    async def get_session(branch):
+        async with branch.session() as session:
+            yield session
+
+    async def function(branch):
+        session = await anext(get_session(branch))
+        if is_closed:
+            await eventually(lambda: session.bind.closed)
+        session.add(Account(name="zoe", balance=1))
+
+    assert await outcome(bench, function) == (reason, 0)
