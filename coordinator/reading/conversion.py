@@ -183,6 +183,8 @@ def _dict(keys: Converter, items: Converter, value: Any) -> Any:
         return value
     aliases = {name: _key(keys, name) for name in value}
     converted = {key: _part(items, value[name], name) for name, key in aliases.items()}
+    if len(converted) < len(value):
+        raise Mismatch("has two keys that are different spellings of the same value")
     if converted.keys() == value.keys():
         return converted
     with_aliases = ConvertedKeys(converted)

@@ -4,6 +4,7 @@ Version 0.2.0 passed a `dict[int, int]` with string keys, so programs written fo
 In a plain dict with integer keys, that lookup would silently find nothing.
 """
 
+import copy
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any
@@ -29,6 +30,10 @@ class ConvertedKeys(dict[Any, Any]):
 
     def __delitem__(self, key: Any) -> None:
         super().__delitem__(self._resolve(key))
+
+    def copy(self) -> "ConvertedKeys":
+        """Like `dict.copy`, but keeps the aliases."""
+        return copy.copy(self)
 
     def get(self, key: Any, default: Any = None, /) -> Any:
         """Like `dict.get`, but also accepts an alias."""

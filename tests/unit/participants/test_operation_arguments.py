@@ -192,7 +192,7 @@ def test_a_converted_key_can_still_be_looked_up_by_its_json_string(key):
 
 def test_a_dict_with_converted_keys_can_be_copied_and_serialized():
     stock = echoing(dict[int, int]).run(None, payload('{"7":2}'))
-    for duplicate in (copy.copy(stock), copy.deepcopy(stock), pickle.loads(pickle.dumps(stock))):
+    for duplicate in (stock.copy(), copy.deepcopy(stock), pickle.loads(pickle.dumps(stock))):
         assert (duplicate, duplicate["7"]) == ({7: 2}, 2)
     assert asdict(Mixed(None, None, stock))["waits"] == {7: 2}
     assert pydantic.TypeAdapter(dict[int, int]).validate_python(stock, strict=True) == {7: 2}
@@ -206,6 +206,7 @@ def test_a_dict_with_converted_keys_can_be_copied_and_serialized():
         (list[int], '[1,"x"]', "value[1] of echo must be an integer"),
         (dict[str, list[str] | None], '{"a":7}', "value.a of echo must be a list or null"),
         (dict[int, str], '{"a":"b"}', "value of echo has the key 'a', which must be an integer"),
+        (dict[int, str], '{"1":"a","1.0":"b"}', "value of echo has two keys that are different spellings"),
         (UUID, '"x"', "value of echo is invalid: Invalid UUID"),
         (Rate, '"0.2"', "value of echo must be Rate"),
         (Literal["a"], '"b"', "value of echo is invalid"),
