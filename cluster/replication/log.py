@@ -143,7 +143,7 @@ class ReplicatedLog(Protocol):
         ...
 
     def ahead_s(self) -> Mapping[str, float]:
-        """For each peer that was measured: by at least how many seconds its wall clock is ahead of this node's."""
+        """For each peer that was measured: how far its wall clock is certainly ahead of ours, or behind if negative."""
         ...
 
     def joining(self) -> frozenset[str]:

@@ -68,5 +68,5 @@ class ClockDifferences:
         self._ahead_s.pop(peer, None)
 
     def ahead_s(self) -> dict[str, float]:
-        """For each peer that has answered: by at least how many seconds its wall clock is ahead of this node's."""
+        """For each peer that has answered: how far its wall clock is certainly ahead of ours, or behind if negative."""
         return dict(self._ahead_s)
