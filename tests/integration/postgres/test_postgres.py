@@ -643,6 +643,7 @@ async def test_a_misconfigured_server_is_rejected_with_the_setting_to_change():
             assert await bench.commit(gid) == acked(gid)
         connection = await asyncpg.connect(server.dsn())
         await connection.execute("CREATE USER poor; DROP TABLE outlast_branches; DROP TABLE outlast_horizons")
+        await connection.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")  # the default since PostgreSQL 15
         await connection.close()
         poor = PostgresManager(server.dsn(user="poor"), operations, accept_unsafe=True)
         with pytest.raises(Misconfigured, match="GRANT USAGE, CREATE ON SCHEMA"):

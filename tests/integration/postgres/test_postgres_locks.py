@@ -70,7 +70,8 @@ async def test_a_refusal_names_the_holder_of_a_row_and_not_those_queued_for_it(b
     await second.execute("BEGIN")
     queued = []
     for session in (first, second):
-        queued.append(asyncio.create_task(session.execute(UPDATE)))
+        # Either session can get the row first, so each must release it without waiting for the test.
+        queued.append(asyncio.create_task(session.execute(f"{UPDATE}; COMMIT")))
         await bench.until_waiting_for_locks(len(queued))
     text = await refused(bench, UPDATE)
     await bench.commit(holder)
