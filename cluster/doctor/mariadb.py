@@ -299,7 +299,7 @@ def _branch(facts: MariaDbFacts, xid: Xid, holder: Transaction | None) -> Prepar
     if holder is not None and holder.connection:
         first = (
             f" (first KILL {holder.connection}, and wait until that connection has left INNODB_TRX; until then, "
-            "MariaDB reports success without ending the branch)"
+            "MariaDB can report success without ending the branch)"
         )
     waiters = [] if holder is None else behind(facts, holder)
     format_id = facts.formats.get(xid, 1)
