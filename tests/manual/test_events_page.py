@@ -28,6 +28,6 @@ def test_the_subscriber_receives_the_order_event(tmp_path: Path) -> None:
                         listed += 1
                     reader.run(command)
         assert listed == 1
-        assert "There are 9 teas left" in " ".join(part.split())
+        assert "in `stock.db` from 10 to 9" in " ".join(part.split())
         assert apsw.Connection(str(reader.folder / "stock.db")).execute("SELECT available FROM stock").get == 9
         assert all(process.returncode == 0 for process in reader.background)
