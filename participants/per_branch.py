@@ -220,6 +220,7 @@ class PerBranchManager:
         """Opens the record file, and returns the prepared branches."""
         await self.__file.open()
         self.__cut_short.opened = time.monotonic()
+        await self.__file.transact(lambda records: records.attempts.create())
         self.__saved = await self.__file.transact(Records.horizons)
         self.__horizons = dict(self.__saved)
         self.__ended = EndedSagas(await self.__file.transact(lambda records: records.steps.sagas()))
@@ -279,13 +280,14 @@ class PerBranchManager:
             match step.work:
                 case Work.RUN:
                     assert isinstance(message, Prepare)
+                    again = await self.__attempt(gid, key, horizon)
                     vote, cut_short = await self.__vote(message, stamp.deadline_ms)
                     if isinstance(vote, Refused):
                         # Stored before the cleanup, so that a retry cannot run `prepare` again: a service would replay
                         # its success for work that `abort` has reversed. See `FAILED` in `rules.branch`.
                         failed = BranchRecord(state=State.PREPARED, reason=vote.reason, retryable=vote.retryable)
                         record = await self.__file.transact(partial(self.__store_failed, gid, message, failed, horizon))
-                        await self.__clean_up(key, message, cut_short)
+                        await self.__clean_up(key, message, cut_short or again)
                     step = finish(step.branch, vote)
                 case Work.APPLY:
                     await self.__end("commit", key, payload, _value(before.result))
@@ -309,6 +311,17 @@ class PerBranchManager:
             # Without the record, `abort` would lack its arguments or not be called at all.
             return Prepared(gid=key.gid, branch=key.branch, result=step.answer.result, reserved=True)
         return step.answer
+
+    async def __attempt(self, gid: Gid, key: BranchId, horizon: Horizon) -> bool:
+        """Records a call of `prepare` before it is made. Returns whether an earlier call may have been interrupted."""
+        if not self.__has("find_done"):  # `abort` follows every refusal at once, so the answer would change nothing
+            return False
+
+        def begin(records: Records) -> bool:
+            records.attempts.prune(gid.cluster, horizon.floor, _PRUNED_PER_MESSAGE)
+            return records.attempts.begin(gid, key.branch)
+
+        return await self.__file.transact(begin)
 
     async def __vote(self, message: Prepare, deadline_ms: int | None) -> tuple[Vote, bool]:
         """Runs `prepare`. Returns the vote, and whether the work of a refused branch may still appear."""

@@ -19,6 +19,7 @@ from outlast.coordinator.protocol.messages import Gid
 from ..lost_tables import report_created
 from ..manager import InDoubt, Known, KnownBranch
 from ..rules.branch import BranchRecord, Horizon, State, reported_state
+from .attempt_table import AttemptTable
 from .step_tables import StepTables
 
 _SCHEMA: Final = """
@@ -59,6 +60,8 @@ class Records:
     def __init__(self, connection: apsw.Connection) -> None:
         self._db = connection
         self.steps = StepTables(connection)
+        self.attempts = AttemptTable(connection)
+        """Only some managers need this table, and they create it themselves."""
 
     def create(self) -> None:
         """Creates the tables if they do not exist."""

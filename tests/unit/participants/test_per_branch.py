@@ -1,6 +1,8 @@
 """An adapter for a payment service: after any failure, what it reports agrees with the charges at the service."""
 
-from contextlib import asynccontextmanager
+import asyncio
+import sqlite3
+from contextlib import asynccontextmanager, closing
 from types import SimpleNamespace
 
 import pytest
@@ -122,6 +124,56 @@ async def test_a_failed_prepare_stays_in_doubt_until_its_authorization_is_voided
         adapter.indexed, adapter.faults = True, []
         assert isinstance(await adapter.send(message), answer)
         assert (adapter.charge, await adapter.in_doubt()) == ("reversed", [])
+
+
+async def restarted_during_prepare(opened, path):
+    """Returns the successor of an adapter that died while the service was authorizing its charge."""
+    async with opened(Searching) as adapter:
+        adapter.faults = [asyncio.CancelledError()]
+        with pytest.raises(asyncio.CancelledError):
+            await adapter.send(Prepare)
+    successor = Searching(path / "records.db")
+    await successor.open()
+    successor.charge = "open"
+    return successor
+
+
+@pytest.mark.parametrize(("indexed", "charge"), [(True, "reversed"), (False, "open")])
+async def test_a_refused_retry_waits_for_the_authorization_from_before_a_crash(
+    opened, tmp_path, clock, indexed, charge
+):
+    adapter = await restarted_during_prepare(opened, tmp_path)
+    try:
+        adapter.faults = [Refuse("key_in_use")]
+        assert (await adapter.send(Prepare)).reason.startswith("unsettled: ")
+        adapter.indexed = indexed
+        clock.now_s += 1 if indexed else SETTLED_S
+        assert await adapter.send(Prepare) == Refused(gid="shop-1-1", branch="b", reason="key_in_use")
+        assert (adapter.charge, await adapter.in_doubt()) == (charge, [])
+    finally:
+        await adapter.close()
+
+
+async def test_after_a_crash_a_retry_can_vote_yes_and_a_first_refusal_does_not_wait(opened, tmp_path):
+    adapter = await restarted_during_prepare(opened, tmp_path)
+    try:
+        assert isinstance(await adapter.send(Prepare), Prepared)
+        adapter.faults = [Refuse("declined")]
+        other = Prepare(gid="shop-1-2", branch="b", payload=b"{}")
+        assert await adapter.handle([Envelope(other, Stamp(epoch=1))]) == [
+            Refused(gid="shop-1-2", branch="b", reason="declined")
+        ]
+    finally:
+        await adapter.close()
+
+
+async def test_attempts_are_pruned_below_the_floor(opened, tmp_path):
+    async with opened(Searching) as adapter:
+        for number, floor in ((1, 1), (2, 1), (3, 1), (4, 3)):
+            message = Prepare(gid=f"shop-1-{number}", branch="b", payload=b"{}")
+            await adapter.handle([Envelope(message, Stamp(epoch=1, floor=f"shop-1-{floor}"))])
+    with closing(sqlite3.connect(tmp_path / "records.db")) as file:
+        assert file.execute("SELECT number - (1 << 40) FROM outlast_attempt").fetchall() == [(3,), (4,)]
 
 
 @pytest.mark.parametrize("kind", ["step", "pivot"])
