@@ -1,7 +1,7 @@
 """Checks at startup whether a PostgreSQL server can hold branches. Each message names the setting to change."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import asyncpg
@@ -11,7 +11,7 @@ from ..prepared.database import Misconfigured
 from ..prepared.settings import PreparedSettings
 from .connection import PostgresConnection
 from .dial import POOLER
-from .dialect import creates
+from .dialect import TABLES, creates
 from .names import identifier
 
 _log = logging.getLogger(__name__)
@@ -155,8 +155,21 @@ async def create_tables(connection: PostgresConnection, schema: str, *names: str
                 f"{identifier(schema)} TO {user}; or create {' and '.join(names)} for it (`outlast help POSTGRESQL`)"
             ) from None
         report_created(names, [str(name) for (name,) in existing])
-    for table in names:
-        where = f"{identifier(schema)}.{table}"
+    if await _lacking_privileges(connection, schema, names):
+        # Name the tables of the other features too, so that one GRANT is enough.
+        existing = await connection.rows("SELECT tablename FROM pg_tables WHERE schemaname = %s ORDER BY 1", (schema,))
+        ours = [str(name) for (name,) in existing if name in TABLES]
+        lacking = ", ".join(await _lacking_privileges(connection, schema, ours))
+        raise Misconfigured(f"user {user} lacks privileges: GRANT {', '.join(_RIGHTS)} ON {lacking} TO {user}")
+
+
+async def _lacking_privileges(connection: PostgresConnection, schema: str, tables: Iterable[str]) -> list[str]:
+    """Returns the qualified names of those tables on which this user lacks a privilege."""
+    lacking = []
+    for table in tables:
+        qualified = f"{identifier(schema)}.{table}"
         for right in _RIGHTS:
-            if not (await connection.rows("SELECT has_table_privilege(%s, %s)", (where, right)))[0][0]:
-                raise Misconfigured(f"user {user} lacks privileges: GRANT {', '.join(_RIGHTS)} ON {where} TO {user}")
+            if not (await connection.rows("SELECT has_table_privilege(%s, %s)", (qualified, right)))[0][0]:
+                lacking.append(qualified)
+                break
+    return lacking

@@ -13,6 +13,7 @@ from outlast.participants.manager import Unavailable
 from outlast.participants.postgres.dialect import dialect
 from outlast.participants.postgres.local_transactions import PostgresTransactions
 from outlast.participants.prepared.branch_rows import KeyTaken
+from outlast.participants.prepared.database import Misconfigured
 from outlast.participants.prepared.step_database import StepDatabase
 from outlast.participants.rules.step import StepState
 from tests.support.migration_contract import MigrationContract
@@ -203,6 +204,23 @@ async def test_steps_need_no_prepared_transactions(caplog):
     finally:
         await server.kill()
         server.remove()
+
+
+async def test_one_error_names_every_table_that_needs_a_grant(dsn, postgres):
+    plain = f"user_{uuid.uuid4().hex[:8]}"
+    async with bench_on(dsn) as owner:
+        await owner.sql(f"CREATE USER {plain}")
+        await owner.sql(f"GRANT USAGE ON SCHEMA public TO {plain}")
+        await owner.sql(f"GRANT ALL ON account TO {plain}")
+        bench = PostgresBench(postgres.dsn("test", user=plain))
+        bench.other = owner.other
+        with pytest.raises(Misconfigured, match="lacks privileges") as caught:
+            await bench.start()
+        await owner.sql(str(caught.value).partition("lacks privileges: ")[2])
+        await bench.start()
+        gid = bench.gid()
+        assert await do(bench, gid) == done(gid, b'{"left":90}')
+        await bench.stop()
 
 
 async def test_without_the_right_to_create_tables_steps_wait_and_2pc_still_works(dsn, postgres):
