@@ -5,9 +5,18 @@ In a plain dict with integer keys, that lookup would silently find nothing.
 """
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Iterator, KeysView, Mapping
 from types import MappingProxyType
 from typing import Any
+
+
+class _Keys(KeysView[Any]):
+    """A view whose `in` goes through the dict's `__contains__`, which the built-in view bypasses."""
+
+    _mapping: dict[Any, Any]
+
+    def __reversed__(self) -> Iterator[Any]:
+        yield from reversed(self._mapping)
 
 
 class ConvertedKeys(dict[Any, Any]):
@@ -38,6 +47,10 @@ class ConvertedKeys(dict[Any, Any]):
     def get(self, key: Any, default: Any = None, /) -> Any:
         """Like `dict.get`, but also accepts an alias."""
         return super().get(self._resolve(key), default)
+
+    def keys(self) -> KeysView[Any]:  # type: ignore[override]  # the built-in view cannot be subclassed
+        """Like `dict.keys`, but `in` also accepts an alias."""
+        return _Keys(self)
 
     def pop(self, key: Any, /, *default: Any) -> Any:
         """Like `dict.pop`, but also accepts an alias."""

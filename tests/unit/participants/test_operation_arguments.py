@@ -182,6 +182,9 @@ def test_a_converted_key_can_still_be_looked_up_by_its_json_string(key):
     for stock in (operations.run(None, payload(text)), *undone(operations, text)):
         assert (stock[name], stock.get(name), stock.setdefault(name, 0), name in stock) == (2, 2, 2, True)
         assert (stock.get("8"), stock.get("8", 0), "8" in stock) == (None, 0, False)
+        keys = stock.keys()
+        assert (name in keys, key in keys, "8" in keys) == (True, True, False)
+        assert (keys, keys & {key, 8}, list(reversed(keys))) == ({key}, {key}, [key])
         stock[name] += 1
         assert list(stock.items()) == [(key, 3)]
         assert stock.pop(name) == 3
