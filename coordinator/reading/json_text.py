@@ -355,7 +355,8 @@ def _plain_of_odd(value: Any, convert: Callable[[Any], Any]) -> Any:
         case list() | tuple():
             return [_plain(each, convert) for each in value]
         case dict():
-            return _plain(dict(value), convert)
+            # As in `json.dumps`. `dict(value)` would expose the lists in which Django's `QueryDict` stores its values.
+            return _plain(dict(value.items()), convert)
         case _:
             return _plain(convert(value), convert)
 

@@ -364,3 +364,11 @@ def test_unconvertible_types_are_refused(value):
 def test_an_encoding_error_names_the_path(lines, where):
     with pytest.raises(TypeError, match=re.escape(f"object is not JSON, at {where}")):
         json_of({"sku": "tea", "lines": lines})
+
+
+def test_a_web_form_is_written_as_the_standard_library_writes_it():
+    from django.utils.datastructures import MultiValueDict
+    from werkzeug.datastructures import MultiDict
+
+    for form in (MultiValueDict({"name": ["Ann"]}), MultiDict([("name", "Ann")])):
+        assert json.loads(json_of(form)) == json.loads(json.dumps(form)) == {"name": "Ann"}
