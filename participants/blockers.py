@@ -14,6 +14,8 @@ LOCKED: Final = "locked"
 
 _NAMED: Final = re.compile(r"held by transaction (\S+) \(branch ")
 
+_SAME_TRANSACTION: Final = "branches of one transaction do not share locks, so change these rows in a single branch"
+
 _SOMEBODY: Final = Holder(who="an unknown session", sure=False)
 
 _LATELY_S: Final = 60.0
@@ -37,9 +39,12 @@ def branch_that_holds(
     return Holder(who=f"{who}, {state}" if state else who, branch=key, did=did, since=since, sure=sure)
 
 
-def refusal(table: str | None, holder: Holder | None, now: float) -> Refuse:
+def refusal(table: str | None, holder: Holder | None, now: float, waiter: BranchId | None = None) -> Refuse:
     """Builds the refusal for a branch that could not acquire a lock, naming the table and the holder if known."""
     found = None if holder is None else f"{'held' if holder.sure else 'may be held'} by {told(holder, now)}"
+    other = None if holder is None else holder.branch
+    if other is not None and waiter is not None and other.gid == waiter.gid and other != waiter:
+        found = f"{found}; {_SAME_TRANSACTION}"
     return Refuse(": ".join(part for part in (LOCKED, table, found) if part), retryable=True)
 
 

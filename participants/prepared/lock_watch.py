@@ -108,7 +108,7 @@ class LockWatch:
         wait = work.wait if refuse.waited and work.seen_s > since_s else None
         holder = await self._guess(work.began_at) if wait is None else wait.holder
         self._blockers.refused(holder)
-        return refusal(None if wait is None else wait.table, holder, time.time())
+        return refusal(None if wait is None else wait.table, holder, time.time(), work.branch)
 
     async def _guess(self, before: float) -> Holder | None:
         try:

@@ -48,7 +48,7 @@ class Holders:
         for key, each in blocked:
             holder = self._holder(met[key], each.table)
             self._blockers.refused(holder)
-            refusals.append(refusal(each.table, holder, self._now()))
+            refusals.append(refusal(each.table, holder, self._now(), key))
         return refusals
 
     def _holder(self, record: int | None, table: str) -> Holder | None:

@@ -295,7 +295,8 @@ def _called_alike(names: list[str]) -> Unprocessable:
     at = next(at for at, name in enumerate(names) if alike(name, names[:at]) is not None)
     name, other = names[at], alike(names[at], names[:at])
     called = repr(name) if name == other else f"{other!r} and {name!r}, which differ only in case"
-    return Unprocessable(f"two branches are called {called}; give each a `branch` of its own", code="duplicate_branch")
+    remedy = "give each its own name, in the field `branch` or with `.named(...)` on a typed call"
+    return Unprocessable(f"two branches are called {called}; {remedy}", code="duplicate_branch")
 
 
 _BRANCH_FIELDS: Final = ("participant", "branch", "payload")
