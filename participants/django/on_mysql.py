@@ -22,7 +22,14 @@ from .driver import SAVEPOINT, Cursor, Driver, Result
 
 _MATCHED: Final = re.compile(rb"\D*(\d+)")
 """The first number in the server's message about an UPDATE, which may be in any language: the matched rows."""
-_UPDATE: Final = re.compile(r"(?:\s|/\*.*?\*/)*+UPDATE\b", re.IGNORECASE | re.DOTALL)
+_COMMENTS: Final = r"(?:\s|/\*.*?\*/|(?:--|#)[^\n]*)*+"
+_UPDATE: Final = re.compile(rf"{_COMMENTS}(?:UPDATE|WITH)\b", re.IGNORECASE | re.DOTALL)
+"""A statement that begins with WITH gets a message from the server only if it is an UPDATE."""
+_UPSERT: Final = re.compile(
+    rf"{_COMMENTS}INSERT\s++(?!IGNORE\b).*\bON\s+DUPLICATE\s+KEY\s+UPDATE\b", re.IGNORECASE | re.DOTALL
+)
+_RECORDS_AND_CHANGED: Final = re.compile(rb"\D*(\d+)\D+(\d+)")
+"""The server's message about an upsert of several rows: the rows that it was given, and those that it changed."""
 _SET: Final = re.compile(r"\s*SET\b", re.IGNORECASE)
 
 _IN_MYSQLCLIENT: Final = {
@@ -66,6 +73,10 @@ class MySqlDriver(Driver):
     def finish(self, *, has_hooks: bool) -> None:
         """Makes a branch with hooks prepare."""
         self._branch.only_reads = self._branch.only_reads and not has_hooks
+
+    def ping(self, *_arguments: Any) -> None:
+        """Backs Django's `is_usable`."""
+        self.run("SELECT 1", None)
 
     def cursor(self, *_arguments: Any, **_options: Any) -> Cursor:
         """Returns a new cursor."""
@@ -131,13 +142,25 @@ async def _run(branch: MariaDbBranch, sql: str, parameters: Any) -> Result:
     _require_no_failure(branch)
     rows = await branch.fetch(sql, parameters)
     done = _session(branch).cursor
-    # Django asks its driver for the matched rows, including those that already had the values. Otherwise `save()` would
-    # take an unchanged row for a missing one.
-    matched = _MATCHED.match(done._result.message or b"") if _UPDATE.match(sql) else None  # noqa: SLF001
     times = {at for at, column in enumerate(done.description or ()) if column[1] == FIELD_TYPE.TIME}
     if times:
         rows = [tuple(_time(value) if at in times else value for at, value in enumerate(row)) for row in rows]
-    return Result(rows, done.description, int(matched[1]) if matched else done.rowcount, done.lastrowid)
+    return Result(rows, done.description, _found_rows(sql, done), done.lastrowid)
+
+
+def _found_rows(sql: str, done: Any) -> int:
+    """Returns the row count as Django's own connections get it: including rows that already had the new values.
+
+    Otherwise, `save()` would take an unchanged row for a missing one.
+    """
+    message = done._result.message or b""  # noqa: SLF001
+    if _UPDATE.match(sql) and (matched := _MATCHED.match(message)):
+        return int(matched[1])
+    if _UPSERT.match(sql):
+        # A changed row counts twice, and an inserted or unchanged row once. A single row has no message.
+        counts = _RECORDS_AND_CHANGED.match(message)
+        return int(counts[1]) + int(counts[2]) if counts else max(int(done.rowcount), 1)
+    return int(done.rowcount)
 
 
 async def _savepoint(branch: MariaDbBranch, command: str, name: str) -> None:

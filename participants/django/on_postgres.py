@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping, Sequence
 from datetime import datetime, tzinfo
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Self
 from zoneinfo import ZoneInfo
 
 import asyncpg
@@ -12,7 +12,7 @@ import psycopg
 from django.conf import settings
 from django.db.backends.postgresql.psycopg_any import get_adapters_template
 from psycopg.adapt import AdaptersMap, Transformer
-from psycopg.pq import DiagnosticField, Format
+from psycopg.pq import DiagnosticField, Format, TransactionStatus
 from psycopg.sql import Composable, Identifier, Literal
 from psycopg.types.datetime import TimestamptzLoader
 
@@ -20,6 +20,7 @@ from ..postgres.branch import PostgresBranch
 from ..postgres.savepoints import mentions_savepoints
 from .async_bridge import Bridge
 from .driver import Cursor, Driver, Result
+from .postgres_statements import split
 from .postgres_text import TextResult, fetch_text, may_return_rows
 
 _PLACEHOLDER: Final = re.compile(r"%(?:\(([^)]+)\))?(.?)", re.DOTALL)
@@ -42,6 +43,14 @@ _DIAGNOSTICS: Final = {
 _UTC: Final = frozenset({"UTC", "Etc/UTC"})
 
 
+class _Info(NamedTuple):
+    """The fields of psycopg's `ConnectionInfo` that Django packages read."""
+
+    transaction_status: TransactionStatus
+    server_version: int
+    backend_pid: int
+
+
 class PostgresDriver(Driver):
     """Stands in for a psycopg connection. It is also an adaptation context, in which types can be registered."""
 
@@ -55,6 +64,14 @@ class PostgresDriver(Driver):
         self._zone = str(wrapper.timezone_name or "")
         self.adapters = AdaptersMap(_adapters(settings.USE_TZ, wrapper.timezone, self._zone))
         self._last_sql: str | None = None
+        self._has_failed = False
+        """The last statement failed, so the transaction accepts only a rollback."""
+
+    @property
+    def info(self) -> _Info:
+        """The state of the connection."""
+        status = TransactionStatus.INERROR if self._has_failed else TransactionStatus.INTRANS
+        return _Info(status, self.wrapper.pg_version, self._branch.driver_connection().get_server_pid())
 
     def set_up(self) -> None:
         """Applies the options `isolation_level` and `assume_role`. The time zone is set with the first statement."""
@@ -75,12 +92,22 @@ class PostgresDriver(Driver):
         self._branch.wrote = self._branch.wrote or has_hooks
 
     def run(self, sql: Any, parameters: Any) -> Result:
+        """Runs a script, and returns the result of its first statement."""
+        return self.run_all(sql, parameters)[0]
+
+    def run_all(self, sql: Any, parameters: Any) -> list[Result]:
+        """Runs a script, and returns a result for each statement."""
+        self._last_sql = script = self.render(sql, parameters)
+        return [self._run_one(statement) for statement in split(script)]
+
+    def _run_one(self, statement: str) -> Result:
         """Runs a statement, and loads its rows as psycopg does."""
-        self._last_sql = text = self.render(sql, parameters)
         try:
-            result: TextResult = self._bridge(_run, text, self._zone)
+            result: TextResult = self._bridge(_run, statement, self._zone)
         except asyncpg.PostgresError as error:
+            self._has_failed = True
             raise _translated(error) from error
+        self._has_failed = False
         count = result.tag.rpartition(" ")[2]
         rowcount = int(count) if count.isdigit() else len(result.rows) if result.columns else -1
         transformer = Transformer(self.adapters)
@@ -127,6 +154,23 @@ class PostgresDriver(Driver):
 
 class _Cursor(Cursor):
     connection: PostgresDriver
+    _later_results: Sequence[Result] = ()
+
+    def execute(self, sql: Any, parameters: Any = None) -> Self:
+        self._show(Result())
+        first, *later = self.connection.run_all(sql, parameters)
+        self._show(first, later)
+        return self
+
+    def nextset(self) -> bool | None:
+        if not self._later_results:
+            return None
+        self._show(self._later_results[0], self._later_results[1:])
+        return True
+
+    def _show(self, result: Result, later: Sequence[Result] = ()) -> None:
+        super()._show(result)
+        self._later_results = later
 
     def mogrify(self, sql: Any, parameters: Any = None) -> str:
         return self.connection.render(sql, parameters)

@@ -14,7 +14,6 @@ _COPYABLE: Final = re.compile(
     rf"{_BEFORE}(?:SELECT|WITH|VALUES|TABLE|(?:INSERT|UPDATE|DELETE|MERGE)\b.*\bRETURNING)\b", re.IGNORECASE | re.DOTALL
 )
 _OTHER_QUERY: Final = re.compile(rf"{_BEFORE}(?:SHOW|EXPLAIN|FETCH|CALL|EXECUTE)\b", re.IGNORECASE | re.DOTALL)
-_END: Final = re.compile(r";\s*(?:--[^\n']*\s*)*\Z")
 
 _ESCAPE: Final = re.compile(rb"\\(.)")
 _ESCAPED: Final = {b"b": b"\b", b"f": b"\f", b"n": b"\n", b"r": b"\r", b"t": b"\t", b"v": b"\v"}
@@ -54,7 +53,7 @@ def may_return_rows(sql: str) -> bool:
 
 
 async def fetch_text(connection: Any, sql: str) -> TextResult:
-    """Runs one statement that has no parameters. Raises asyncpg's errors."""
+    """Runs one statement that has no parameters and no final semicolon. Raises asyncpg's errors."""
     prepared = await connection.prepare(sql, name="")
     attributes = prepared.get_attributes()
     columns = [Column(each.name, each.type.oid) for each in attributes]
@@ -75,7 +74,7 @@ async def _copy(connection: Any, sql: str, columns: Sequence[Column]) -> TextRes
         chunks.append(bytes(chunk))
 
     # The line break ends a comment at the end of the query.
-    tag = await connection.copy_from_query(f"{_END.sub('', sql)}\n", output=receive)
+    tag = await connection.copy_from_query(f"{sql}\n", output=receive)
     lines = b"".join(chunks).split(b"\n")[:-1]
     return TextResult(tag, columns, [[_unescaped(field) for field in line.split(b"\t")] for line in lines])
 

@@ -185,6 +185,23 @@ async def test_a_two_phase_branch_and_its_hooks_wait_for_the_decision(box):
     assert (box.orders(), hooks) == (["b"], [("b", 1), ("nothing", 1)])
 
 
+@on(*SERVERS)
+async def test_a_lock_conflict_within_one_transaction_says_so(box):
+    @box.operation
+    def take(branch) -> None:
+        box.shows.filter(id=1).update(free=F("free") - 1)
+
+    await box.open(lock_within_s=1)
+    gid, other, payload = box.gid(), box.gid(), b'{"op":"take"}'
+    assert isinstance(await box.send(Prepare, gid, take), Prepared)
+    (second,) = await box.managers[0].handle([Envelope(Prepare(gid=gid, branch="c", payload=payload), Stamp(epoch=1))])
+    unrelated = await box.send(Prepare, other, take)
+    assert isinstance(await box.send(Abort, gid), Acked)
+    assert second.reason.endswith("change these rows in a single branch")
+    assert unrelated.reason.startswith("locked")
+    assert "single branch" not in unrelated.reason
+
+
 @on("postgres", "mysql")
 async def test_hooks_follow_a_decision_that_another_process_receives(box):
     hooks = []
@@ -693,6 +710,48 @@ def test_postgres_types_are_converted_as_by_psycopg(database, use_tz, monkeypatc
     # `override_settings` would leave the process in Django's default time zone.
     for name, value in {"USE_TZ": use_tz, "TIME_ZONE": "America/St_Johns", "DEBUG": True}.items():
         monkeypatch.setattr(conf.settings, name, value)
+    plain, in_operation = observed_both_ways(database, observe)
+    assert in_operation == plain
+
+
+@on("postgres")
+@pytest.mark.parametrize(
+    "script",
+    [
+        "UPDATE orm_shop_show SET free = 1; UPDATE orm_shop_show SET free = 2 WHERE id = 1",
+        "SELECT set_config('a.b', ';', true); UPDATE orm_shop_show SET free = 1 RETURNING ARRAY[id];;",
+        "SELECT ARRAY[1]; /* controller='a;b' /* nested; */ ; */",
+        r"""SELECT e'\\'';', '\', 1 AS ";"; SELECT $$;$$, $a$ $$; $a$ AS a$b$ -- it's; a comment""",
+        "SELECT e'a'\n'\\';'; SELECT 2",
+        "CREATE FUNCTION pg_temp.two() RETURNS int BEGIN ATOMIC SELECT 1; SELECT 2; END",
+    ],
+)
+def test_a_script_gives_the_results_that_psycopg_gives(database, script):
+    def observe(connection):
+        with connection.cursor() as cursor:
+            cursor.execute(script)
+            results = [(cursor.rowcount, cursor.description and cursor.fetchall())]
+            while cursor.nextset():
+                results.append((cursor.rowcount, cursor.description and cursor.fetchall()))
+            return results, connection.connection.info.transaction_status, connection.connection.info.server_version
+
+    plain, in_operation = observed_both_ways(database, observe)
+    assert in_operation == plain
+
+
+@on("mariadb", "mysql")
+def test_raw_statements_count_unchanged_rows_as_on_djangos_own_connection(database):
+    upsert = "INSERT INTO orm_shop_show(id, free) {} ON DUPLICATE KEY UPDATE free = VALUES(free)"
+    sources = ["VALUES (1, 5)", "VALUES (1, 4)", "VALUES (3, 5)", "VALUES (1, 4), (2, 1), (3, 5), (4, 5)"]
+    statements = [upsert.format(each) for each in (*sources, "SELECT 1, 4", "SELECT 1, 4 FROM DUAL WHERE false")]
+    statements += ["-- a comment\nUPDATE orm_shop_show SET free = 5", "WITH a AS (SELECT 1) SELECT * FROM a"]
+    if database.kind == "mysql":
+        statements.append("WITH a AS (SELECT 5 AS free) UPDATE orm_shop_show, a SET orm_shop_show.free = a.free")
+
+    def observe(connection):
+        with connection.cursor() as cursor:
+            return [cursor.execute(each) for each in statements], connection.is_usable()
+
     plain, in_operation = observed_both_ways(database, observe)
     assert in_operation == plain
 
