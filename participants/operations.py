@@ -219,6 +219,10 @@ class Operations:
 
         return register
 
+    def recovery_hooks(self) -> list[Callable[[], None]]:
+        """Returns what to run after the commit of a branch that was prepared before this process started."""
+        return []
+
     def _adapted(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Returns what is called in place of a registered function. A subclass may wrap it."""
         return function

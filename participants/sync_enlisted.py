@@ -89,6 +89,8 @@ class OnDjango(SyncEnlisted):
         self._source.validate_no_broken_transaction()
         self._hooks, self._source.run_on_commit = self._source.run_on_commit, []
         super().prepare()
+        # In Django's format: the open savepoints, the function, and whether it is robust.
+        self._hooks = [*((set(), each, False) for each in self._caches.invalidations), *self._hooks]
 
     def complete(self) -> None:
         """Lets Django run the hooks. As usual, one that fails and is not robust cancels this database's later ones."""
@@ -112,7 +114,11 @@ class OnDjango(SyncEnlisted):
     def _enter(self) -> Any:
         from django.db.transaction import atomic
 
+        from .django.query_caches import CacheScope
+
         connection = self._source
+        self._caches = CacheScope(connection.alias)
+        self._blocks.callback(self._caches.close)
         self._blocks.enter_context(atomic(using=connection.alias))
         if not connection.in_atomic_block:
             raise ValueError(

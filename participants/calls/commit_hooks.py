@@ -15,7 +15,7 @@ from typing import Final, Self
 
 from outlast.coordinator.protocol.messages import Abort, Acked, Answer, Commit, Prepared
 
-from ..manager import BranchId, Envelope
+from ..manager import BranchId, Envelope, InDoubt
 from .thread_pool import ThreadPool
 
 _log = logging.getLogger(__name__)
@@ -72,9 +72,15 @@ class CommitHooks:
 
     def __init__(self) -> None:
         self.held: dict[BranchId, list[Hook]] = {}
-        """The hooks of the branches that this process has prepared."""
+        """The hooks of the branches that this process has prepared or recovered."""
         self._threads = ThreadPool("outlast-on-commit", THREADS)
         self._running: set[asyncio.Future[None]] = set()
+
+    def recovered(self, branches: Sequence[InDoubt], hooks: list[Hook]) -> None:
+        """Gives `hooks` to the branches that were found prepared at startup, whose own hooks are lost."""
+        if hooks:
+            # A reservation is confirmed by a function, which registers hooks of its own.
+            self.held |= {BranchId(each.gid, each.branch): hooks for each in branches if not each.reserved}
 
     async def answered(self, collector: Collector, batch: Sequence[Envelope], answers: Sequence[Answer]) -> None:
         """Runs the hooks that are due once these answers are durable."""

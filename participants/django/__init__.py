@@ -5,11 +5,13 @@ databases      turns an entry of `DATABASES` into a DSN and a resource manager
 lending        makes a branch Django's connection for the duration of one call
 driver         the base of the stand-ins for a driver's connection
 on_postgres    the stand-in for psycopg
+postgres_statements  splits a script into its statements
 postgres_text  fetches rows through asyncpg in the text format that psycopg reads
 on_mysql       the stand-in for mysqlclient and PyMySQL
 on_sqlite      the stand-in for `sqlite3`
 async_bridge   carries the statements of an async function from Django's thread to the event loop
 left_work      waits for the tasks that a function leaves, and notices a missing `await`
+query_caches   defers the work of django-cachalot and django-cacheops until the commit
 
 config         reads the setting `OUTLAST`
 checks         the system checks

@@ -18,6 +18,7 @@ from ..calls.commit_hooks import after_commit
 from ..calls.outcomes import Refuse
 from .async_bridge import Bridge
 from .driver import Driver
+from .query_caches import CacheScope, full_invalidations
 
 _log = logging.getLogger(__name__)
 
@@ -48,6 +49,7 @@ class Loan:
         self._async_branch, self._bridge = async_branch, bridge
         self._driver: Driver | None = None
         self._own: Any = None
+        self._caches: CacheScope | None = None
 
     def begin(self) -> None:
         """Replaces the thread's connection."""
@@ -64,6 +66,7 @@ class Loan:
         self._own, connections[self._alias] = own, wrapper
         if self._alias != DEFAULT_DB_ALIAS:
             connections[DEFAULT_DB_ALIAS].on_commit = self._on_default_commit
+        self._caches = CacheScope(self._alias)
         driver.set_up()
         connection_created.send(sender=type(wrapper), connection=wrapper)
         driver.set_up_done()
@@ -71,6 +74,7 @@ class Loan:
     def finish(self) -> None:
         """Called when the function has returned. Raises an exception if its work must not be committed."""
         assert self._driver is not None, "begin comes first"
+        assert self._caches is not None, "begin comes first"
         wrapper, pending = self._driver.wrapper, self._driver.pending
         if wrapper.needs_rollback:
             # Django would roll back silently, and the coordinator would believe that the work is done.
@@ -83,7 +87,10 @@ class Loan:
             ) from wrapper.rollback_exc
         if wrapper.savepoint_ids:
             raise Refuse("not_entered: the function entered an atomic() block and did not leave it")
-        hooks = [each for each in pending if isinstance(each, _Hook)]
+        self._caches.close()
+        # The invalidations come first, so that the application's hooks read the new rows.
+        hooks = [_Hook(each, robust=True) for each in self._caches.invalidations]
+        hooks += [each for each in pending if isinstance(each, _Hook)]
         pending[:] = [each for each in pending if not isinstance(each, _Hook)]
         self._driver.finish(has_hooks=bool(hooks))
         if hooks:
@@ -91,6 +98,8 @@ class Loan:
 
     def end(self) -> None:
         """Gives the thread its own connection back, and closes obsolete ones, as Django does after a request."""
+        if self._caches is not None:
+            self._caches.close()
         if self._own is not None:
             connections[self._alias], self._own = self._own, None
             vars(connections[DEFAULT_DB_ALIAS]).pop("on_commit", None)
@@ -126,6 +135,12 @@ class Loan:
             type(default).on_commit(default, lambda: self._on_commit(func, robust))
         else:
             self._on_commit(func, robust)
+
+
+def recovery_hooks(alias: str) -> list[Callable[[], None]]:
+    """Returns the commit hooks of a branch that an earlier process prepared on the database `alias`."""
+    hooks = [_Hook(each, robust=True) for each in full_invalidations(alias)]
+    return [partial(_run_hooks, hooks)] if hooks else []
 
 
 def require_driver(vendor: str) -> None:

@@ -28,7 +28,7 @@ from ..operations import Operations
 from .async_bridge import AsyncBridge
 from .databases import dsn_of, manager_of, vendor_of
 from .left_work import QueryThread, completed_on_own_loop, in_service, notice_dropped, query_tasks
-from .lending import Loan, require_driver
+from .lending import Loan, recovery_hooks, require_driver
 
 
 class Service(Operations):
@@ -58,6 +58,10 @@ class Service(Operations):
     def complete_names(self) -> tuple[str, ...]:
         """`names`, or nothing for a subclass, whose methods may accept payloads with other names too."""
         return self.names if type(self) is Service else ()
+
+    def recovery_hooks(self) -> list[Callable[[], None]]:
+        """Invalidates Django's query caches, because the list of a recovered branch's changes is lost."""
+        return recovery_hooks(self.using)
 
     def _adapted(self, function: Callable[..., Any]) -> Callable[..., Any]:
         function = _without_atomic(function, self.using)

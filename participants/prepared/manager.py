@@ -178,6 +178,7 @@ class PreparedManager:
         if (why := await self.database.outbox.why_not_ready()) is not None:
             _log.warning("events cannot be published here: %s", why)
         found = await self._listings.add(None)
+        self._hooks.recovered(found, self.database.operations.recovery_hooks())
         self._rounds = asyncio.get_running_loop().create_task(self._go_round())
         return found
 

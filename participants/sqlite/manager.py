@@ -129,7 +129,9 @@ class SqliteManager:
 
     async def open(self) -> Sequence[InDoubt]:
         """Opens the database, creates missing tables, and returns the prepared branches."""
-        return await self._call(self._open)
+        found = await self._call(self._open)
+        self._hooks.recovered(found, self._operations.recovery_hooks())
+        return found
 
     async def handle(self, batch: Sequence[Envelope]) -> Sequence[Answer]:
         """Handles a batch in one transaction, and returns the answers once it is durable. Raises `Unavailable`."""

@@ -3,26 +3,23 @@
 import asyncio
 import re
 import shutil
-import socket
-import subprocess
 from contextlib import asynccontextmanager, contextmanager
 from decimal import Decimal
 
 import pymongo
 import pytest
-import redis
 
 from outlast.cluster.conformance.model import SAGAS
 from outlast.cluster.conformance.player import Player
 from outlast.cluster.conformance.rules import Rule
 from outlast.cluster.conformance.target import Target
 from outlast.cluster.http_client import Caller
-from outlast.cluster.local.ports import HOST, free_ports
+from outlast.cluster.local.ports import HOST
 from outlast.participants.manager import BranchId
 from outlast.participants.operations import Refuse
 from outlast.participants.server import start
 from tests import ROOT
-from tests.support.programs import required
+from tests.support.store_servers import RedisServer, Server
 from tests.support.waiting import wait_until
 
 from .serving import unchecked_rules
@@ -41,53 +38,9 @@ def recipe(name):
     return module["Stock"]
 
 
-class Server:
-    """A private server on loopback. `kill` sends SIGKILL."""
-
-    def __init__(self, directory):
-        self.directory, (self.port,) = directory, free_ports(1)
-        self._process = None
-
-    def start(self):
-        with (self.directory / "server.log").open("ab") as log:
-            self._process = subprocess.Popen(self.command(), cwd=self.directory, stdout=log, stderr=log)
-        wait_until(self._listens, "the server listens", within_s=120)
-
-    def _listens(self):
-        assert self._process.poll() is None, (self.directory / "server.log").read_text()[-2000:]
-        with socket.socket() as probe:
-            return probe.connect_ex((HOST, self.port)) == 0
-
-    def kill(self):
-        if self._process is not None:
-            self._process.kill()
-            self._process.wait()
-
-    @contextmanager
-    def running(self):
-        try:
-            self.start()
-            with self.connect() as self.client:
-                yield self
-        finally:
-            self.kill()
-            shutil.rmtree(self.directory)
-
-
-class Redis(Server):
+class Redis(RedisServer):
     name = "redis"
     settings = dict(re.findall(r"^\| `([a-z-]+)` \| `(\w+)` \|", PAGE.partition("## MongoDB")[0], re.MULTILINE))
-
-    @property
-    def url(self):
-        return f"redis://{HOST}:{self.port}"
-
-    def command(self):
-        options = [word for name, value in self.settings.items() for word in (f"--{name}", value)]
-        return [required("redis-server", package="redis-server"), "--bind", HOST, "--port", str(self.port), *options]
-
-    def connect(self):
-        return redis.Redis.from_url(self.url)
 
     def fill(self, available):
         self.client.set("stock:{tea}", available)
