@@ -14,7 +14,7 @@ without downtime, and every node can be rolled back until the level rises.
     level 7   `TOPICS`
     level 8   `RETRIED_ERRORS`, `HISTORY`
     level 9   `MEMBERS`
-    level 10  `MISSING_RECORDS`, `ALL_CLIENT_KEYS`, `OPERATION_LISTS`, `NAMED_PARTICIPANTS`
+    level 10  `MISSING_RECORDS`, `ALL_CLIENT_KEYS`, `OPERATION_LISTS`, `NAMED_PARTICIPANTS`, `REBASED_WAITS`
 
 Each node announces its level at the start of every peer connection. Software that predates levels announces nothing,
 and is treated as level 1. When the leader is connected to every voter and all of them understand a level above the
@@ -112,6 +112,9 @@ NAMED_PARTICIPANTS: Final = 10
 
 COVERED_KEYS: Final = 10
 """From this level on, a saga can hold the idempotency keys of others, as a batch of events does."""
+
+REBASED_WAITS: Final = 10
+"""From this level on, a saga's wait keeps its wall-clock due time across a restore (`ledger/found_sagas.py`)."""
 
 SINGLE_NODE_SNAPSHOTS: Final = 10
 """A single node compacts its log only if it may use this level, because older versions cannot read a trimmed log."""

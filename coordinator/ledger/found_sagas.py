@@ -15,6 +15,7 @@ from ..protocol.entries import Begun, BranchVote, Closing, Decided, Header, Prog
 from ..protocol.record import replace
 from ..protocol.registry import PROTOCOLS, SAGA
 from ..protocol.transaction import LAST_MS, Branch, Decision, StepKind, Transaction
+from .log_time import LogTime
 
 _evolve: Final = PROTOCOLS[SAGA].evolve
 
@@ -42,6 +43,27 @@ def caught_up(txn: Transaction, entry: Reconciled, header: Header) -> Transactio
             # The pivot may be done, so its participant must be asked first.
             txn = _evolve(txn, Closing(gid=txn.gid, reason=reason), header) or txn
     return txn
+
+
+def with_rebased_waits(txn: Transaction, time: LogTime) -> Transaction:
+    """Move the waits that began before the restore to the new log time, so that they keep their wall-clock due times.
+
+    The old log time lagged behind the wall clock by the length of all earlier outages, and the new one does not. A
+    moved wait counts as begun at the restore, so the next leader does not move it again.
+    """
+    began, lag = time.began, time.lag_made_up
+    if began is None or not lag:
+        return txn
+    return replace(txn, branches=tuple([_rebased(branch, began, lag) for branch in txn.branches]))
+
+
+def _rebased(branch: Branch, began: int, lag: int) -> Branch:
+    if branch.kind is not StepKind.WAIT or branch.vote is not None or branch.due_at is None or branch.for_ms is None:
+        return branch
+    left_ms = min(branch.due_at + lag - began, branch.for_ms)
+    if branch.due_at - branch.for_ms >= began or left_ms <= 0:
+        return branch
+    return replace(branch, due_at=began + left_ms, for_ms=left_ms)
 
 
 def _decided(txn: Transaction, decided: Decided, header: Header) -> Transaction:

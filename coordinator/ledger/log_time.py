@@ -88,6 +88,11 @@ class LogTime:
         """How far the wall clock is ahead of the log time, according to the latest `Dated`."""
         return self.differences[-1][1]
 
+    @property
+    def lag_made_up(self) -> int:
+        """How far a restore has moved the log time towards the wall clock, on top of the time that really passed."""
+        return 0 if self.began is None else max(0, self._ahead_at(self.began - 1) - self._ahead_at(self.began))
+
     # -------------------------------------------------------------------------------------------- for the ledger
 
     def latest_end(self, before: int) -> float:

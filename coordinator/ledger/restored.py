@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from outlast.cluster.replication.log import NeedsNewer
 
+from ..levels import REBASED_WAITS
 from ..protocol.entries import (
     BranchVote,
     CopyInstalled,
@@ -29,7 +30,7 @@ from ..protocol.registry import PROTOCOLS, SAGA, decided_unseen
 from ..protocol.transaction import Transaction, VoteKind
 from ..reading.json_text import Malformed
 from .backup_file import NO_DIGEST, chained
-from .found_sagas import caught_up, found_saga, is_saga
+from .found_sagas import caught_up, found_saga, is_saga, with_rebased_waits
 from .lost_range import EPOCH_MARGIN, EPOCH_MAX, LostRange, first_of, last_of
 from .verdicts import Applied, Verdict
 
@@ -226,7 +227,8 @@ def _catch_up(ledger: "Ledger", header: Header, entry: Reconciled, number: int, 
             return Applied(entry=entry, verdict=Verdict.UNCHANGED, txn=before)
         ledger.drop(number)
         return Applied(entry=entry, verdict=Verdict.APPLIED)
-    after = caught_up(before, entry, header)
+    rebased = with_rebased_waits(before, ledger.time) if ledger.level >= REBASED_WAITS else before
+    after = caught_up(rebased, entry, header)
     ledger.store(number, after)
     return Applied(entry=entry, verdict=Verdict.APPLIED, txn=after)
 

@@ -4,8 +4,10 @@ import sqlite3
 
 import pytest
 
+from outlast.cluster.replication.clock import SystemClock
 from outlast.coordinator.leader.after_restore import AfterRestore
 from outlast.coordinator.leader.requests import NewTransaction
+from outlast.coordinator.ledger.found_sagas import with_rebased_waits
 from outlast.coordinator.ledger.ledger import Ledger
 from outlast.coordinator.ledger.verdicts import Participant
 from outlast.coordinator.protocol.entries import BranchPlan
@@ -343,3 +345,37 @@ async def test_the_test_catches_sagas_that_are_not_held_back(shops, monkeypatch)
     monkeypatch.setattr(AfterRestore, "holds", lambda _self, _txn: False)
     with pytest.raises((AssertionError, TimeoutError)):
         await test_nothing_is_sent_before_all_have_answered(shops)
+
+
+class Ahead(SystemClock):
+    """A wall clock that can jump ahead, which the log time cannot tell from an outage."""
+
+    def __init__(self, ahead_ms=0):
+        self.ahead_ms = ahead_ms
+
+    def wall_ms(self):
+        return super().wall_ms() + self.ahead_ms
+
+
+@pytest.mark.slow
+async def test_a_wait_keeps_its_due_time_although_the_lost_cluster_had_an_outage(tmp_path):
+    shops, clock = Shops(tmp_path), Ahead()
+    async with Shopping(shops, clock) as life:
+        await life.register()
+        ledger = life.node.node.ledger
+        await eventually(lambda: ledger.time.began is not None)
+        clock.ahead_ms = 2 * HOUR_MS
+        await eventually(lambda: ledger.time.ahead > HOUR_MS)
+        new = NewTransaction(protocol="saga", branches=PLANS, timeout_ms=3 * HOUR_MS, key=None, body_hash=None)
+        gid = (await life.node.node.requests.submit(new)).gid
+        await eventually(lambda: life.txn(gid).branches[0].vote is VoteKind.DONE)
+        due_at = ledger.time.shown_date(life.txn(gid).branches[1].due_at)
+        await life.backup()
+    async with Shopping(shops, Ahead(2 * HOUR_MS + HOUR_MS // 2)) as life:
+        await life.restore()
+        await life.register()
+        await life.closed()
+        txn, time = life.txn(gid), life.node.node.ledger.time
+        assert (shops.left(gid), txn.branches[1].vote) == ("x", None)
+        assert time.shown_date(txn.branches[1].due_at) == pytest.approx(due_at, abs=60_000)
+        assert with_rebased_waits(txn, time) == txn, "the next leader reconciles again"
