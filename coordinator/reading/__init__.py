@@ -9,6 +9,7 @@ json_text       JSON, without rounding numbers
 annotations     the members of unions, and the fields of classes
 conversion      converts JSON values to annotated types
 converted_keys  the dict that conversion returns if it has changed the keys
+table_models    special cases for SQLModel's table classes
 round_trip      checks that a typed value would arrive unchanged
 references      references in a saga's payloads to the results of earlier steps
 

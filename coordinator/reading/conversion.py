@@ -25,6 +25,7 @@ import msgspec
 from .annotations import alternatives, bare_types, class_of, fields_in, is_pydantic
 from .converted_keys import ConvertedKeys
 from .json_text import ADDRESS_TYPES, ExactFloat, json_of, json_plain, json_value, whole
+from .table_models import is_table_model
 
 _log = logging.getLogger(__name__)
 
@@ -334,6 +335,9 @@ def _translated(hint: Any, value: Any, for_pydantic: bool) -> Any:
                 value = _map_parts(member, value, partial(_translated, for_pydantic=for_pydantic))
         if for_pydantic and type(value) is dict:
             value = _without_computed_fields(members, value)
+            classes = [member for member in members if member is not type(None)]
+            if len(classes) == 1 and is_table_model(classes[0]):
+                return classes[0].model_validate(value)
     elif type(value) in (float, ExactFloat):
         if float in members:
             return float(value)
@@ -461,7 +465,7 @@ def _unvalidated(hint: Any, value: Any) -> Any:
 
 
 def _instance(kind: Any, given: dict[str, Any]) -> Any:
-    if hasattr(kind, "model_construct"):
+    if hasattr(kind, "model_construct") and not is_table_model(kind):
         return kind.model_construct(**given)
     if not dataclasses.is_dataclass(kind):
         return kind(**given)

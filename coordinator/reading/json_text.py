@@ -21,6 +21,8 @@ from uuid import UUID
 
 import msgspec
 
+from .table_models import load_expired
+
 
 class Malformed(ValueError):
     """Bytes or a value are malformed. The message says what is wrong."""
@@ -370,7 +372,9 @@ def _name(name: object, convert: Callable[[Any], Any]) -> str:
 
 
 def _refuse(value: object) -> NoReturn:
-    raise TypeError(f"{type(value).__name__} is not JSON")
+    kind = type(value)
+    # NumPy's boolean is also called `bool`.
+    raise TypeError(f"{'numpy.' if kind.__module__ == 'numpy' else ''}{kind.__name__} is not JSON")
 
 
 class Encodable:
@@ -392,6 +396,8 @@ def _text_of(value: Any) -> Any:
     match value:
         case Decimal():
             return _decimal_text(value)
+        case datetime() if value != value:  # pandas' NaT
+            raise Malformed(f"{value} is not a date")
         case datetime() | date() | time():
             return value.isoformat()
         case timedelta():
@@ -415,9 +421,12 @@ def _text_of(value: Any) -> Any:
             return msgspec.to_builtins(value, builtin_types=_CONVERTED_HERE, enc_hook=_text_of, order="deterministic")
         case _ if callable(getattr(value, "items", None)):
             return dict(value.items())
+        case _ if isinstance(getattr(value, "_mapping", None), Mapping):  # a row of SQLAlchemy
+            return dict(value._mapping)  # noqa: SLF001  # public, despite its name
         case _ if is_dataclass(value):
             return {field.name: getattr(value, field.name) for field in fields(value)}
         case _ if callable(getattr(value, "model_dump", None)):  # of Pydantic
+            load_expired(value)
             return value.model_dump()
         case _ if callable(getattr(value, "unicode_string", None)):  # a URL of Pydantic
             return str(value)

@@ -8,13 +8,16 @@ classes but no values, because every client of the cluster can read the reason o
 import typing
 from collections import deque
 from collections.abc import Iterator, Mapping
+from datetime import date, time
 from decimal import Decimal
 from typing import Any, Final, Literal
+from uuid import UUID
 
 from .annotations import bare_types, class_of, fields_in, fields_of, is_pydantic
 from .conversion import Converter, Mismatch, path_step
 from .json_text import json_of, json_value
 from .references import MARK, may_refer
+from .table_models import is_table_model, unsaved_relationship
 
 _MISSING: Final = object()
 _JSON_SCALARS: Final = (str, int, float, bool, type(None))
@@ -26,6 +29,8 @@ _CHANGED: Final = (
     "and convert units before you build the object. Serializers must keep the whole value"
 )
 _EXCLUDED: Final = "would be lost, because it has exclude=True. Remove that option, or send the value separately"
+_RELATED: Final = "would be lost, because it is a relationship. Send the related objects in a separate argument"
+_UNCONVERTED: Final = "would arrive as a string, because a table model in a union is not validated. Use a plain model"
 
 
 def written_argument(converter: Converter, value: Any) -> Any:
@@ -195,6 +200,8 @@ def _compare_objects(sent: Any, arrived: Any, path: str) -> None:
             'and give each class of a union a tag, such as `kind: Literal["card"] = "card"`',
             path,
         )
+    if is_table_model(kind):
+        _compare_table_models(sent, arrived, path)
     for name in (*(fields_of(kind) or ()), *(getattr(sent, "__pydantic_extra__", None) or ())):
         try:
             _compare(_field(sent, name), _field(arrived, name), path + path_step(name), validated=True)
@@ -202,6 +209,14 @@ def _compare_objects(sent: Any, arrived: Any, path: str) -> None:
             if getattr(getattr(kind, "model_fields", {}).get(name), "exclude", False):
                 raise Mismatch(_EXCLUDED, path + path_step(name)) from None
             raise
+
+
+def _compare_table_models(sent: Any, arrived: Any, path: str) -> None:
+    if (relationship := unsaved_relationship(sent)) is not None:
+        raise Mismatch(_RELATED, path + path_step(relationship))
+    for name in fields_of(sent.__class__) or ():
+        if type(_field(arrived, name)) is str and isinstance(_field(sent, name), Decimal | date | time | UUID):
+            raise Mismatch(_UNCONVERTED, path + path_step(name))
 
 
 def _field(value: Any, name: str) -> Any:
