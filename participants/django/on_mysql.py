@@ -20,16 +20,6 @@ from ..mariadb.branch import MariaDbBranch
 from .async_bridge import Bridge
 from .driver import SAVEPOINT, Cursor, Driver, Result
 
-_MATCHED: Final = re.compile(rb"\D*(\d+)")
-"""The first number in the server's message about an UPDATE, which may be in any language: the matched rows."""
-_COMMENTS: Final = r"(?:\s|/\*.*?\*/|(?:--|#)[^\n]*)*+"
-_UPDATE: Final = re.compile(rf"{_COMMENTS}(?:UPDATE|WITH)\b", re.IGNORECASE | re.DOTALL)
-"""A statement that begins with WITH gets a message from the server only if it is an UPDATE."""
-_UPSERT: Final = re.compile(
-    rf"{_COMMENTS}INSERT\s++(?!IGNORE\b).*\bON\s+DUPLICATE\s+KEY\s+UPDATE\b", re.IGNORECASE | re.DOTALL
-)
-_RECORDS_AND_CHANGED: Final = re.compile(rb"\D*(\d+)\D+(\d+)")
-"""The server's message about an upsert of several rows: the rows that it was given, and those that it changed."""
 _SET: Final = re.compile(r"\s*SET\b", re.IGNORECASE)
 
 _IN_MYSQLCLIENT: Final = {
@@ -141,26 +131,11 @@ def translated(error: Exception, driver: Any) -> Exception:
 async def _run(branch: MariaDbBranch, sql: str, parameters: Any) -> Result:
     _require_no_failure(branch)
     rows = await branch.fetch(sql, parameters)
-    done = _session(branch).cursor
+    done = _session(branch).outcome
     times = {at for at, column in enumerate(done.description or ()) if column[1] == FIELD_TYPE.TIME}
     if times:
         rows = [tuple(_time(value) if at in times else value for at, value in enumerate(row)) for row in rows]
-    return Result(rows, done.description, _found_rows(sql, done), done.lastrowid)
-
-
-def _found_rows(sql: str, done: Any) -> int:
-    """Returns the row count as Django's own connections get it: including rows that already had the new values.
-
-    Otherwise, `save()` would take an unchanged row for a missing one.
-    """
-    message = done._result.message or b""  # noqa: SLF001
-    if _UPDATE.match(sql) and (matched := _MATCHED.match(message)):
-        return int(matched[1])
-    if _UPSERT.match(sql):
-        # A changed row counts twice, and an inserted or unchanged row once. A single row has no message.
-        counts = _RECORDS_AND_CHANGED.match(message)
-        return int(counts[1]) + int(counts[2]) if counts else max(int(done.rowcount), 1)
-    return int(done.rowcount)
+    return Result(rows, done.description, done.rowcount, done.lastrowid)
 
 
 async def _savepoint(branch: MariaDbBranch, command: str, name: str) -> None:

@@ -27,6 +27,8 @@ _WORDS: Final = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "W
 _WRITING_WORDS: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "CALL"})
 
 _BEFORE: Final = re.compile(r"(?:\s|\(|/\*(?!!|M!).*?\*/|--\s[^\n]*\n|#[^\n]*\n)*", re.DOTALL)
+_DESCRIBE: Final = re.compile(r"DESCRIBE `[^`]+`(?:\.`[^`]+`)?")
+"""How SQLAlchemy checks that a table exists. Other forms of DESCRIBE can run a statement."""
 _WORD: Final = re.compile(r"[A-Za-z]+")
 _LOCKING: Final = re.compile(r"\bFOR\s+UPDATE\b", re.IGNORECASE)
 _RETURNING: Final = re.compile(r"\bRETURNING\b", re.IGNORECASE)
@@ -157,6 +159,6 @@ def _first_word(sql: str) -> str:
     start = _BEFORE.match(sql)
     found = _WORD.match(sql, start.end() if start else 0)
     word = found[0].upper() if found else ""
-    if word not in _WORDS:
+    if word not in _WORDS and not _DESCRIBE.fullmatch(sql):
         raise ValueError(f"an operation may only read and change rows: {word or sql[:20]!r} is not allowed")
     return word

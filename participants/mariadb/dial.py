@@ -50,7 +50,7 @@ async def connect(address: Address, settings: PreparedSettings, *, first: bool =
     try:
         async with asyncio.timeout(settings.connect_within_s):
             await connection.connect()
-            return await _configured(connection, settings)
+            return await _configured(connection, address, settings)
     except BaseException as error:
         connection.close()
         if isinstance(error, Misconfigured) and not first:
@@ -60,7 +60,7 @@ async def connect(address: Address, settings: PreparedSettings, *, first: bool =
         raise
 
 
-async def _configured(connection: Any, settings: PreparedSettings) -> Session:
+async def _configured(connection: Any, address: Address, settings: PreparedSettings) -> Session:
     version = str(connection.get_server_info())
     if flavor_of(version) is not MARIADB:
         # Gateways and MySQL's imitations greet with a MySQL version of their own choice.
@@ -76,7 +76,7 @@ async def _configured(connection: Any, settings: PreparedSettings) -> Session:
         f" {flavor.session_settings.format(seconds=limit_s, milliseconds=math.ceil(limit_s * 1000))}"
     )
     await connection.query(setup)
-    return Session(connection, flavor, setup, limit_s + GRACE_S)
+    return Session(connection, address, flavor, setup, limit_s + GRACE_S)
 
 
 def _not_connected(

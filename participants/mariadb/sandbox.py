@@ -74,7 +74,7 @@ class MariaDbSandbox(Sandbox):
         for name in changed:
             table = name.removeprefix(f"{self._address.database}.")
             rows = await self._changed(f"SELECT * FROM `{table.replace('`', '``')}`")  # noqa: S608  # quoted
-            names = [column for column, *_ in self._session.cursor.description]
+            names = [column for column, *_ in self._session.outcome.description]
             found[table] = Counter({tuple(zip(names, row, strict=True)): count for row, count in rows.items()})
         return found
 

@@ -8,16 +8,19 @@ reset before the next operation uses it.
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import asyncmy.errors
 
 from ..manager import Unavailable
 from ..prepared.database import Misconfigured
 from .branch import Parameters
+from .dsn import Address
 from .errors import is_loss, said, says_read_only
 from .flavor import NOT_DETACHING, READ_ONLY, SERVER, Flavor
 from .names import Xid, text
+from .parameters import with_parameters
+from .row_counts import found_rows
 from .time_limit import TimeLimit
 
 _log = logging.getLogger(__name__)
@@ -35,14 +38,22 @@ GRACE_S: Final = 1.0
 """How long to wait beyond the server's statement timeout before abandoning a connection."""
 
 
+class Outcome(NamedTuple):
+    """What an ORM needs to know about a statement, in the terms of the DB-API."""
+
+    description: Any = None
+    rowcount: int = -1
+    lastrowid: int | None = None
+
+
 class Session:
     """One connection. Methods raise the driver's errors, and close the connection if it may be out of sync.
 
     setup: the statement that configured the session, to be run again after a reset.
     """
 
-    def __init__(self, connection: Any, flavor: Flavor, setup: str, timeout_s: float) -> None:
-        self.flavor = flavor
+    def __init__(self, connection: Any, address: Address, flavor: Flavor, setup: str, timeout_s: float) -> None:
+        self.address, self.flavor = address, flavor
         self._connection, self._setup = connection, setup
         self._timeout_s = timeout_s
         self.id = int(connection.thread_id())
@@ -52,8 +63,8 @@ class Session:
         """The branch that was begun on this connection and is not known to have ended."""
         self.failed_at = 0
         """The index of the statement that failed in the last `script`."""
-        self.cursor: Any = None
-        """The cursor of the last `run`."""
+        self.outcome = Outcome()
+        """Describes the first result of the last `run`."""
         self.changed = False
         """Whether the session may hold state that the next operation must not see."""
         self.on_timeout: Callable[[], None] | None = None
@@ -68,10 +79,11 @@ class Session:
         """Runs one statement. Returns the changed row count, the last insert id, and the rows or None."""
         try:
             with TimeLimit(self._timeout_s):
-                self.cursor = cursor = self._connection.cursor()
-                changed = await cursor.execute(sql, parameters or None)
+                cursor = self._connection.cursor()
+                changed = await cursor.execute(self._rendered(sql, parameters))
                 rows = await cursor.fetchall() if cursor.description is not None else None
                 last_id = cursor.lastrowid
+                self.outcome = Outcome(cursor.description, found_rows(sql, cursor), last_id)
                 if await cursor.nextset():
                     # A procedure has results of its own, and at the end a status.
                     while await cursor.nextset():
@@ -107,7 +119,7 @@ class Session:
         try:
             with TimeLimit(self._timeout_s):
                 cursor = self._connection.cursor()
-                await cursor.execute("; ".join(statements), parameters or None)
+                await cursor.execute(self._rendered("; ".join(statements), parameters))
                 rows: Sequence[tuple[Any, ...]] = ()
                 while True:
                     if cursor.description is not None:
@@ -117,6 +129,9 @@ class Session:
         except BaseException as error:
             self._failed(error)
             raise
+
+    def _rendered(self, sql: str, parameters: Parameters) -> str:
+        return with_parameters(self._connection, sql, parameters) if parameters else sql
 
     def _failed(self, error: BaseException) -> None:
         if not isinstance(error, asyncmy.errors.MySQLError) or is_loss(error) or says_read_only(error):

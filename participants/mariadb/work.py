@@ -161,7 +161,7 @@ class _Counted:
     """Runs an operation's statements, and tracks the session's write counters if the branch may be read-only."""
 
     def __init__(self, session: Session) -> None:
-        self._session, self.flavor = session, session.flavor
+        self._session, self.address, self.flavor = session, session.address, session.flavor
         self._before: float | None = None
         self._first = True
 
@@ -172,7 +172,7 @@ class _Counted:
             self._before = await self._written()
         self._first = False
         ran = await self._session.run(sql, parameters)
-        self.cursor = self._session.cursor
+        self.outcome = self._session.outcome
         return ran
 
     async def wrote(self) -> bool:

@@ -9,5 +9,6 @@ sync_sessions   provides that session to plain functions
 on_sqlite       provides it on SQLite
 session_block   maps the transactions of that session to savepoints of the branch
 readded         notices an object that is added to that session again although its INSERT was undone
+fractions       keeps asyncpg from truncating the parameters of a plain function's session
 json_values     decodes JSON in the results of that session on PostgreSQL
 """

@@ -39,6 +39,8 @@ class SqlAlchemy:
         self.connection: AsyncSession = source if isinstance(source, AsyncSession) else source()
         self._joined = JoinedSession(self.connection.sync_session, is_borrowed=self.goes_on, maker="async_sessionmaker")
         self._engine = self._joined.engine
+        self._async_binds: dict[Any, Any] = getattr(self.connection, "_translate_binds", {})
+        """From SQLAlchemy 2.1 on, `AsyncSession.bind` raises unless it finds the session's connection here."""
         self._watch = StatementWatch()
         self._skipped_commit: SessionTransaction | None = None
         """The session's transaction in which the application has called `commit()` without `await`."""
@@ -73,6 +75,7 @@ class SqlAlchemy:
             await bind.close()
             raise
         self._joined.join(bind.sync_connection)
+        self._async_binds[bind.sync_connection] = bind
         return self
 
     @property
@@ -120,6 +123,7 @@ class SqlAlchemy:
     async def close(self) -> None:
         """Releases the connection, and binds the session to its own engine again."""
         self._watch.stop()
+        self._async_binds.pop(self._bind.sync_connection, None)
         is_usable = False
         try:
             try:

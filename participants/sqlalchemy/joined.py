@@ -17,6 +17,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Engine, event
+from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import (
     InstanceState,
     Session,
@@ -37,22 +38,25 @@ class JoinedSession:
 
     is_borrowed: the application made the session and goes on using it. Otherwise it is closed at the end.
     maker: the name of the session factory that error messages recommend.
+    expires: a commit that the application makes within the branch expires the session's objects.
 
     Raises ValueError for a session that cannot participate.
     """
 
-    def __init__(self, session: Session, *, is_borrowed: bool, maker: str) -> None:
+    def __init__(self, session: Session, *, is_borrowed: bool, maker: str, expires: bool = False) -> None:
         if session.in_transaction():
             raise ValueError(
                 "the session is already in a transaction, as it is after any query: commit it before you enlist it. "
                 f"Its objects stay readable with {maker}(..., expire_on_commit=False)"
             )
-        if not isinstance(session.bind, Engine):
+        engine = _bind_of(session)
+        if not isinstance(engine, Engine):
             raise ValueError(  # noqa: TRY004
                 f"the session is not bound to one engine, or is enlisted in another branch: pass {maker}(engine)"
             )
         self.session = session
-        self.engine = session.bind
+        self.engine = engine
+        self._expires = expires
         self._is_borrowed = is_borrowed
         self._settings: dict[str, Any] = {}
         """The session's own values of the settings that `join` replaces."""
@@ -85,6 +89,10 @@ class JoinedSession:
         def rolled_back(_connection: Connection) -> None:
             self._is_connection_rolled_back = True
 
+        def get_bind(*arguments: Any, **options: Any) -> Any:
+            bind = type(self.session).get_bind(self.session, *arguments, **options)
+            return connection if bind is self.engine else bind
+
         # With asyncpg this rollback never reaches the database, so the work would be committed after all.
         event.listen(connection, "rollback", rolled_back)
         report_lost_savepoints(connection)
@@ -96,14 +104,22 @@ class JoinedSession:
             "expire_on_commit": False,
         }
         self._settings = {name: getattr(self.session, name) for name in joined}
-        vars(self.session).update(joined)
+        # Some sessions, such as Flask-SQLAlchemy's, ignore `bind`.
+        vars(self.session).update(joined, get_bind=get_bind)
         self._listeners = [
             ("after_begin", check),
-            ("after_commit", lambda _session: self._changes.record()),
+            ("after_commit", self._committed_by_application),
             ("after_rollback", lambda _session: self._changes.save_values()),
         ]
         for name, listener in self._listeners:
             event.listen(self.session, name, listener)
+
+    def _committed_by_application(self, session: Session) -> None:
+        self._changes.record()
+        if self._expires and not session.in_nested_transaction():
+            # SQLAlchemy's own expiry would also drop the values that an abort has to restore.
+            self._changes.save_values()
+            session.expire_all()
 
     def keep(self) -> None:
         """Flushes and releases the session's savepoint, so that closing the session loses nothing."""
@@ -133,6 +149,7 @@ class JoinedSession:
             while self._listeners:
                 event.remove(self.session, *self._listeners.pop())
             vars(self.session).update(self._settings)
+            vars(self.session).pop("get_bind", None)
 
     def complete(self, *, may_expire: bool) -> None:
         """Finishes the session's commit, now that the transaction is committed. Raises what a hook raises.
@@ -173,11 +190,20 @@ class JoinedSession:
 def joined_session_of(source: Any) -> JoinedSession | None:
     """The session for a synchronous engine, session or session factory; None for anything else."""
     if isinstance(source, Engine):
-        source = sessionmaker(source)
+        source = sessionmaker(source, expire_on_commit=False)
     if not isinstance(source, Session | sessionmaker | scoped_session):
         return None
     session = source if isinstance(source, Session) else source()
-    return JoinedSession(session, is_borrowed=not isinstance(source, sessionmaker), maker="sessionmaker")
+    is_borrowed = not isinstance(source, sessionmaker)
+    return JoinedSession(session, is_borrowed=is_borrowed, maker="sessionmaker", expires=session.expire_on_commit)
+
+
+def _bind_of(session: Session) -> Any:
+    """Returns the session's default engine or connection, or None if it has none."""
+    try:
+        return session.bind or session.get_bind()
+    except (UnboundExecutionError, TypeError, AssertionError):  # a session that routes queries may need a model
+        return None
 
 
 class _HeldBack:

@@ -1,17 +1,17 @@
 """Implements `branch.session()`: a SQLAlchemy session in an operation's transaction, which the participant controls.
 
 `AsyncpgConnection` and `AsyncmyConnection` stand in for the drivers' connections, and turn SQLAlchemy's commits and
-rollbacks into savepoint operations (see `session_block`). Each kind of server has one engine for all branches, because
-every new engine first queries the server.
+rollbacks into savepoint operations (see `session_block`). Branches share engines, because every new engine first
+queries the server. Each MariaDB database needs its own, because an engine remembers the database's name.
 """
 
-import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any, Final, Self, cast
 
+from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.pool import NullPool
 from sqlalchemy.util import greenlet_spawn
@@ -19,10 +19,10 @@ from sqlalchemy.util import greenlet_spawn
 from ..calls.rollbacks import RollbackGuard
 from ..calls.write_recognition import Effect, effect_of, effect_with_result
 from ..operations import Refuse
+from .fractions import is_fraction, require_no_truncation
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
 from .session_block import NESTED, BranchSession, Savepoints, SessionBlock
 
-_MATCHED: Final = re.compile(rb"Rows matched: (\d+)")
 _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
 """From the weakest to the strongest."""
 
@@ -35,7 +35,7 @@ async def _lend() -> Any:
 
 
 @cache
-def _engine(url: str) -> AsyncEngine:
+def _engine(url: str, _database: Hashable) -> AsyncEngine:
     engine = create_async_engine(url, async_creator=_lend, poolclass=NullPool, pool_reset_on_return=None)
     # The drivers have server-side cursors only in transactions that they have begun themselves.
     engine.dialect.supports_server_side_cursors = False
@@ -58,7 +58,7 @@ def _require_isolation(adapted: Any, wanted: str) -> None:
 def connect(connection: "AsyncpgConnection | AsyncmyConnection") -> AsyncConnection:
     """SQLAlchemy's connection on top of a branch's. Start it in the same task."""
     _lent.set(connection)
-    return _engine(connection.url).connect()
+    return _engine(connection.url, connection.database).connect()
 
 
 @asynccontextmanager
@@ -92,11 +92,13 @@ def _ignore(*_arguments: Any) -> None:
 class AsyncpgConnection:
     """Stands in for the connection of a `PostgresBranch`, and for that connection's transaction object."""
 
-    url = "postgresql+asyncpg://"
+    url, database = "postgresql+asyncpg://", None
     isolation_advice = 'begin the operation with `await branch.execute("SET TRANSACTION ISOLATION LEVEL {level}")`'
     # Codecs would also change what `branch.fetch` returns, so `json_values` decodes JSON instead.
     set_type_codec = close = staticmethod(_nothing)
     terminate = failed = staticmethod(_ignore)
+    rejects_fractions = False
+    """Set for a synchronous session. An async one behaves as asyncpg always does."""
 
     def __init__(
         self, branch: Any, connection: Any, savepoints: Savepoints, isolation_level: Callable[[], Awaitable[str]]
@@ -120,6 +122,8 @@ class AsyncpgConnection:
     async def executemany(self, query: str, rows: Sequence[Sequence[Any]]) -> None:
         """Runs one statement for each of `rows`."""
         self.block.guard.enter()
+        if self.rejects_fractions and any(is_fraction(value) for row in rows for value in row):
+            require_no_truncation(await self._branch.prepare(query), rows)
         await self._branch.executemany(query, rows)
 
     async def prepare(self, query: str, *, name: str | None = None) -> "_NestedStatement | _GuardedStatement":
@@ -128,19 +132,24 @@ class AsyncpgConnection:
             return _NestedStatement(self.block, nested[1], nested[2])
         self.block.guard.enter()
         prepared = await decoding_json(self._connection, partial(self._branch.prepare, query, name=name))
-        return _GuardedStatement(prepared, self.block.guard, effect_of(query))
+        return _GuardedStatement(prepared, self.block.guard, effect_of(query), self.rejects_fractions)
 
 
 class _GuardedStatement:
     """Reports each run of a statement to the guard. SQLAlchemy caches it, so the branch only sees the first."""
 
-    def __init__(self, prepared: ColumnDecoder | CodecDecoder, guard: RollbackGuard, effect: Effect) -> None:
+    def __init__(
+        self, prepared: ColumnDecoder | CodecDecoder, guard: RollbackGuard, effect: Effect, rejects_fractions: bool
+    ) -> None:
         self._prepared, self._guard, self._effect = prepared, guard, effect
+        self._rejects_fractions = rejects_fractions
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._prepared, name)
 
     async def fetch(self, *arguments: Any) -> Any:
+        if self._rejects_fractions:
+            require_no_truncation(self._prepared, [arguments])
         await self._guard.wait_to_use_branch()
         if self._effect is Effect.NONE:
             return await self._prepared.fetch(*arguments)
@@ -167,6 +176,10 @@ class _NestedStatement:
         return ()
 
 
+class _RolledBack(Refuse):
+    """A session has rolled back a write, which a MariaDB branch cannot undo."""
+
+
 class _MariaDbSavepoints:
     """Emulated savepoints for MariaDB: a rollback discards events, and fails the branch if rows were written."""
 
@@ -183,7 +196,7 @@ class _MariaDbSavepoints:
         writes, event_count = savepoint
         del self._branch.events[event_count:]
         if self._branch.writes > writes and self._branch.failure is None:
-            self._branch.failure = Refuse(
+            self._branch.failure = _RolledBack(
                 f"not_allowed: a session was rolled back after a write, and a {self._branch.flavor.name} branch cannot "
                 "continue after that"
             )
@@ -198,6 +211,7 @@ class AsyncmyConnection:
     def __init__(self, branch: Any, runs: Any) -> None:
         self.branch, self.runs = branch, runs
         self.url = f"{branch.flavor.name.lower()}+asyncmy://"
+        self.database = None if runs is None else runs.address
         self.cursor = partial(_Cursor, self)
         self.block = SessionBlock(branch, _MariaDbSavepoints(branch))
         self.commit, self.rollback = self.block.commit, self.block.rollback
@@ -212,7 +226,9 @@ class AsyncmyConnection:
 
     def failed(self, error: BaseException) -> None:
         """Records the error, so that the branch is refused. A closed generator only matters if it loses writes."""
-        if not isinstance(error, GeneratorExit):
+        if isinstance(self.branch.failure, _RolledBack) and isinstance(error, SQLAlchemyError):
+            self.branch.failure = error  # SQLAlchemy rolls back by itself when a flush fails
+        elif not isinstance(error, GeneratorExit):
             self.branch.failure = self.branch.failure or error
 
 
@@ -236,11 +252,7 @@ class _Cursor:
             return 0
         # Without parameters, the branch does not unescape %%.
         self._rows = await self._connection.branch.fetch(sql if parameters else sql % (), parameters or ())
-        done = self._connection.runs.cursor
-        self.description, self.lastrowid = done.description, done.lastrowid
-        # The driver counts changed rows. SQLAlchemy needs matched rows, including those that already had the values.
-        matched = _MATCHED.search(done._result.message or b"")  # noqa: SLF001
-        self.rowcount = int(matched[1]) if matched else done.rowcount
+        self.description, self.rowcount, self.lastrowid = self._connection.runs.outcome
         return self.rowcount
 
     async def executemany(self, sql: str, rows: Sequence[Any]) -> int:

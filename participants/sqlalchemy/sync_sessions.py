@@ -30,8 +30,10 @@ _REACH_THE_DATABASE: Final = frozenset({"commit", "execute", "executemany", "rol
 @contextmanager
 def session_through(bridge: Bridge, connection: "AsyncpgConnection | AsyncmyConnection") -> Iterator[Session]:
     """A session on the connection of an async branch."""
-    from .operations import connect  # needs greenlet, which SQLite does not
+    from .operations import AsyncpgConnection, connect  # needs greenlet, which SQLite does not
 
+    if isinstance(connection, AsyncpgConnection):
+        connection.rejects_fractions = True
     block = connection.block
     bind = bridge.run(lambda: connect(connection).start()).sync_connection
     assert bind is not None, "it has been started"
@@ -50,11 +52,12 @@ def session_through(bridge: Bridge, connection: "AsyncpgConnection | AsyncmyConn
 @contextmanager
 def session_in(block: SessionBlock, bind: Connection, failed: Callable[[BaseException], None]) -> Iterator[Session]:
     """A session whose transactions are the savepoints of `block`. failed: is told of an exception that ends it."""
-    session = BranchSession(bind, expire_on_commit=False, block=block)
+    session = BranchSession(bind, block=block)
     block.wait(block.begin())
     try:
         yield session
         block.leave()
+        session.expire_on_commit = False  # the objects stay readable after the block
         session.commit()
     except BaseException as error:
         block.leave()

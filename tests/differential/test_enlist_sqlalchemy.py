@@ -272,6 +272,7 @@ class Twins:
 
     def source(self, name, source):
         maker, session = (async_sessionmaker, AsyncSession) if self.is_async else (sessionmaker, Session)
+        maker = partial(maker, expire_on_commit=False)  # as in `plain_source`
         return {"engine": lambda engine: engine, "sessionmaker": maker, "session": session}[source](self.engines[name])
 
     def plain_source(self, name, source):

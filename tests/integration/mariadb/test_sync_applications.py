@@ -15,9 +15,11 @@ import django.db
 import pytest
 from django.db import connections
 from django.db import transaction as django_transaction
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import create_engine, text
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, sessionmaker
 
 from outlast import Operations, SyncClient, TransactionAborted
 from outlast.coordinator.client.loops import LoopBeside
@@ -26,6 +28,7 @@ from outlast.participants.mariadb import MariaDbManager, enlisting
 from outlast.participants.mariadb.names import xid_of
 from tests import ROOT
 from tests.differential.enlisting import cluster
+from tests.support.accounts import Account
 from tests.support.mariadb import KINDS
 from tests.support.mysql_drivers import DRIVERS, connect, django_database, django_settings, engine_of, module_of, rows
 
@@ -531,3 +534,44 @@ def test_greenlets_commit_and_a_process_that_dies_after_preparing_leaves_nothing
     bank.client.abort(done.stdout.split()[-1])  # as the cluster does at the deadline
     wait_until(bank.is_free)
     assert bank.balances() == {"ann": 50, "bob": 100}
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_the_session_of_flask_sqlalchemy_can_be_enlisted(bank, engine, commits):
+    app = Flask(__name__)
+    app.config["SQLALCHEMY_DATABASE_URI"] = engine.url
+    db = SQLAlchemy(app)
+
+    class Account(db.Model):
+        name = db.Column(db.String(20), primary_key=True)
+        balance = db.Column(db.Integer)
+
+    with app.app_context(), ExitStack() as stack:
+        stack.callback(db.engine.dispose)
+        stack.callback(db.session.remove)
+        with suppress(KeyError), bank.enlisted(db.session):
+            Account.query.filter_by(name="ann").one().balance -= 10
+            db.session.commit()
+            assert bank.balances() == UNTOUCHED
+            if not commits:
+                raise KeyError
+        assert db.session.get(Account, "ann").balance == bank.balances()["ann"] == (90 if commits else 100)
+
+
+@pytest.mark.parametrize(("expires", "balance"), [(True, 89), (False, 99)])
+def test_a_commit_in_the_block_honors_expire_on_commit(bank, engine, expires, balance):
+    def charge(session):
+        ann = session.get(Account, "ann")
+        session.execute(text(TAKE.format("ann")))
+        session.commit()
+        ann.balance -= 1
+
+    maker = sessionmaker(engine, expire_on_commit=expires)
+    with maker() as session:
+        charge(session)
+        session.commit()
+    assert bank.balances()["ann"] == balance
+    rows(bank.root, "UPDATE account SET balance = 100")
+    with bank.enlisted(maker) as session:
+        charge(session)
+    assert bank.balances()["ann"] == balance

@@ -55,6 +55,7 @@ async def test_a_sessionmaker_can_be_enlisted(bank: Bank, client: Client, engine
     maker = async_sessionmaker(engine)
     for number in range(3):
         async with client.transaction() as tx, tx.enlist("bank", maker) as session:
+            assert session.bind.dialect.name == engine.dialect.name
             session.add(new := Account(name=f"new-{number}", balance=0))
             ann = await session.get_one(Account, "ann")
             ann.balance -= 10

@@ -5,9 +5,9 @@ import json
 from typing import Any
 
 import pytest
-from sqlalchemy import JSON, event, select, text, update
+from sqlalchemy import JSON, Engine, event, select, text, update
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.orm import Mapped, mapped_column
+from sqlalchemy.orm import Mapped, mapped_column, sessionmaker
 
 from outlast.coordinator.protocol.messages import Acked, Prepared, ReadOnly
 from outlast.participants.operations import Operations, Refuse
@@ -286,10 +286,17 @@ async def test_advisory_locks_do_not_outlive_their_operation(bench: Bench) -> No
 async def test_sqlalchemy_looks_at_the_server_once(bench: Bench) -> None:
     await bench.prepare(bench.gid(), op="look", account="ann")
     seen = []
-    for url in ("postgresql+asyncpg://", "mariadb+asyncmy://", "mysql+asyncmy://"):
-        event.listen(engines._engine(url).sync_engine, "before_cursor_execute", lambda *call: seen.append(call[2]))
-    await bench.prepare(bench.gid(), op="look", account="ann")
-    assert len(seen) == 1
+
+    def note(*call):
+        seen.append(call[2])
+
+    misses = engines._engine.cache_info().misses
+    event.listen(Engine, "before_cursor_execute", note)
+    try:
+        await bench.prepare(bench.gid(), op="look", account="ann")
+    finally:
+        event.remove(Engine, "before_cursor_execute", note)
+    assert (len(seen), engines._engine.cache_info().misses) == (1, misses)
 
 
 async def test_an_object_added_again_is_refused_only_if_its_row_is_missing(database: Bench) -> None:
@@ -315,3 +322,77 @@ async def test_an_object_added_again_is_refused_only_if_its_row_is_missing(datab
     await database.commit(gid)
     assert await database.balance("cached") == 7
     assert isinstance(await database.prepare(database.gid(), op="add"), ReadOnly)
+
+
+async def test_a_commit_in_a_plain_function_expires_objects_as_usual(database: Bench) -> None:
+    charging = Operations()
+
+    @charging.operation("charge")
+    def charge(branch: Any) -> int:
+        with branch.session() as session:
+            ann = session.get(Account, "ann")
+            session.execute(text("UPDATE account SET balance = balance - 10 WHERE name = 'ann'"))
+            session.commit()
+            ann.balance -= 1
+        return ann.balance
+
+    await database.restart(charging)
+    gid = database.gid()
+    assert (await database.prepare(gid, op="charge")).result == b"89"
+    await database.commit(gid)
+    assert await database.balance("ann") == 89
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize(("rate", "balance"), [(":rate", 100), ("CAST(:rate AS numeric)", 50)])
+async def test_a_plain_function_never_truncates_a_fraction(postgres_bench, caplog, count, rate, balance):
+    discounting = Operations()
+
+    @discounting.operation("discount")
+    def discount(branch: Any) -> None:
+        with branch.session() as session:
+            statement = text(f"UPDATE account SET balance = balance * {rate} WHERE name = :name")
+            session.execute(statement, [{"rate": 0.5, "name": name} for name in NAMES[:count]])
+
+    await postgres_bench.restart(discounting)
+    gid = postgres_bench.gid()
+    if isinstance(await postgres_bench.prepare(gid, op="discount"), Prepared):
+        await postgres_bench.commit(gid)
+    assert await postgres_bench.balance("ann") == balance
+    assert ("would truncate it" in caplog.text) is (balance == 100)
+
+
+async def test_a_failed_flush_is_reported_with_its_own_error(database, caplog):
+    failing = Operations()
+
+    @failing.operation("fail")
+    def fail(branch: Any) -> None:
+        with branch.session() as session:
+            ann = session.get(Account, "ann")
+            session.execute(text("DELETE FROM account WHERE name = 'ann'"))
+            ann.balance = 3
+
+    await database.restart(failing)
+    assert (await database.prepare(database.gid(), op="fail")).reason == "operation_failed"
+    assert "StaleDataError" in caplog.text
+
+
+async def test_the_applications_own_session_class_can_work_in_a_block(database):
+    own, flushed = Operations(), []
+    maker = sessionmaker()
+    event.listen(maker, "after_flush", lambda *_: flushed.append(True))
+
+    @own.operation("pay")
+    def pay(branch: Any) -> Any:
+        with branch.session() as outer, maker(bind=outer.connection()) as session:
+            session.get(Account, "ann").balance -= 10
+            session.commit()
+            return session.execute(text("SELECT balance FROM account WHERE name = 'ann'")).one()
+
+    await database.restart(own)
+    for end, balance in ((database.abort, 100), (database.commit, 90)):
+        gid = database.gid()
+        assert json.loads((await database.prepare(gid, op="pay")).result) == {"balance": 90}
+        await end(gid)
+        assert await database.balance("ann") == balance
+    assert flushed == [True, True]
