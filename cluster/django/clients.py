@@ -10,6 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.db.transaction import TransactionManagementError
 
+from outlast.coordinator.client import Saga
 from outlast.coordinator.client.sync import SyncClient
 from outlast.coordinator.client.sync_transaction import SyncTransaction
 from outlast.participants.calls.write_recognition import is_write
@@ -28,6 +29,15 @@ class _CurrentClient:
         if name == "close":
             raise AttributeError("outlast.django.client cannot be closed, because the whole process shares it")
         return getattr(_current(), name)
+
+    def submit(self, branches: Any, **options: Any) -> Any:
+        """Like `SyncClient.submit`, but by default a two-phase commit returns only once its changes are visible.
+
+        Django code expects to read its own writes, for example in the next call or after a redirect.
+        """
+        if not isinstance(branches, Saga) and options.get("protocol") != "saga":
+            options.setdefault("wait", "ended")
+        return _current().submit(branches, **options)
 
     @contextmanager
     def transaction(self, *, participants: Sequence[str] = (), **options: Any) -> Iterator[SyncTransaction]:

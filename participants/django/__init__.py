@@ -12,6 +12,7 @@ on_sqlite      the stand-in for `sqlite3`
 async_bridge   carries the statements of an async function from Django's thread to the event loop
 left_work      waits for the tasks that a function leaves, and notices a missing `await`
 query_caches   defers the work of django-cachalot and django-cacheops until the commit
+tenants        runs commit hooks as the tenant of django-tenants that they belong to
 
 config         reads the setting `OUTLAST`
 checks         the system checks

@@ -6,8 +6,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
-SAVEPOINT: Final = re.compile(r"((?:RELEASE |ROLLBACK TO )?SAVEPOINT) [\"`](s\d+_x\d+)[\"`]")
-"""The statements that Django sends for a nested `atomic` block."""
+_COMMENTS: Final = r"(?:\s|/\*(?!!|M!)(?:[^*]|\*(?!/))*+\*/)*+"
+SAVEPOINT: Final = re.compile(rf"{_COMMENTS}((?:RELEASE |ROLLBACK TO )?SAVEPOINT) [\"`](s\d+_x\d+)[\"`]{_COMMENTS}")
+"""The statements that Django sends for a nested `atomic` block. Tracing libraries add comments to them."""
 
 
 class Result(NamedTuple):

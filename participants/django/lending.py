@@ -18,7 +18,8 @@ from ..calls.commit_hooks import after_commit
 from ..calls.outcomes import Refuse
 from .async_bridge import Bridge
 from .driver import Driver
-from .query_caches import CacheScope, full_invalidations
+from .query_caches import CacheScope, full_invalidations, is_cache_hook
+from .tenants import UsedTenants, as_tenant, tenant_of
 
 _log = logging.getLogger(__name__)
 
@@ -50,6 +51,7 @@ class Loan:
         self._driver: Driver | None = None
         self._own: Any = None
         self._caches: CacheScope | None = None
+        self._tenants = UsedTenants()
 
     def begin(self) -> None:
         """Replaces the thread's connection."""
@@ -66,7 +68,9 @@ class Loan:
         self._own, connections[self._alias] = own, wrapper
         if self._alias != DEFAULT_DB_ALIAS:
             connections[DEFAULT_DB_ALIAS].on_commit = self._on_default_commit
-        self._caches = CacheScope(self._alias)
+        self._caches = CacheScope(self._alias, reads_shared_cache=False)
+        if tenant_of(wrapper) is not None:
+            wrapper.execute_wrappers.append(self._tenants)
         driver.set_up()
         connection_created.send(sender=type(wrapper), connection=wrapper)
         driver.set_up_done()
@@ -89,7 +93,11 @@ class Loan:
             raise Refuse("not_entered: the function entered an atomic() block and did not leave it")
         self._caches.close()
         # The invalidations come first, so that the application's hooks read the new rows.
-        hooks = [_Hook(each, robust=True) for each in self._caches.invalidations]
+        hooks = [
+            _Hook(as_tenant(self._alias, tenant, each), robust=True)
+            for tenant in self._tenants.by_schema.values() or [None]
+            for each in self._caches.invalidations
+        ]
         hooks += [each for each in pending if isinstance(each, _Hook)]
         pending[:] = [each for each in pending if not isinstance(each, _Hook)]
         self._driver.finish(has_hooks=bool(hooks))
@@ -126,12 +134,14 @@ class Loan:
         assert self._driver is not None, "begin comes first"
         if not callable(func):
             raise TypeError(f"on_commit() needs a function, not {func!r}")
-        self._driver.pending.append(_Hook(func, robust))
+        self._driver.pending.append(_Hook(as_tenant(self._alias, tenant_of(self._driver.wrapper), func), robust))
 
     def _on_default_commit(self, func: Callable[[], object], robust: bool = False) -> None:
         """Makes `on_commit` without `using` wait for the branch too. Django would run the hook at once."""
         default = connections[DEFAULT_DB_ALIAS]
-        if default.in_atomic_block:
+        if is_cache_hook(func):
+            type(default).on_commit(default, func)
+        elif default.in_atomic_block:
             type(default).on_commit(default, lambda: self._on_commit(func, robust))
         else:
             self._on_commit(func, robust)

@@ -1,5 +1,6 @@
 """Publishes an event in the current transaction of a Django connection."""
 
+from collections.abc import Sequence
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections
@@ -59,7 +60,7 @@ def _is_in_transaction(connection: Any) -> bool:
     return any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
 
 
-def _insertion(connection: Any, schema: str, event: Published) -> tuple[str, Published | None]:
+def _insertion(connection: Any, schema: str, event: Published) -> tuple[str, Sequence[Any] | None]:
     """The statement that inserts the event, and its parameters."""
     if connection.vendor == "sqlite":
         from ..sqlite.outbox import PUBLISH
@@ -68,9 +69,14 @@ def _insertion(connection: Any, schema: str, event: Published) -> tuple[str, Pub
     if connection.vendor == "postgresql":
         from ..postgres.dialect import dialect as postgres_dialect
 
-        return publication(postgres_dialect(schema), [event]), None
+        return _without_parameters(publication(postgres_dialect(schema), [event]))
     from ..mariadb.dialect import dialect
     from ..mariadb.flavor import flavor_of
 
     flavor = flavor_of(connection.mysql_server_info)
-    return publication(dialect(connection.settings_dict["NAME"], lambda: flavor), [event]), None
+    return _without_parameters(publication(dialect(connection.settings_dict["NAME"], lambda: flavor), [event]))
+
+
+def _without_parameters(sql: str) -> tuple[str, Sequence[Any] | None]:
+    """Escapes percent signs, because an execute wrapper such as django-pghistory's may add parameters."""
+    return (sql.replace("%", "%%"), ()) if "%" in sql else (sql, None)

@@ -6,6 +6,9 @@ uncommitted rows after an abort, and old rows after a commit.
 
 A branch therefore adds an outer level to each library's stack of blocks, which it never commits. The results at that
 level are dropped, and its invalidations become commit hooks.
+
+A service's function does not read from the shared cache either. It may share its database transaction with earlier
+functions, as in a batch of events, and their changes have not been invalidated yet.
 """
 
 import sys
@@ -25,6 +28,9 @@ class _Library(Protocol):
     def add_level(self) -> None:
         """Does what the library does when a block begins."""
 
+    def bypass_shared_cache(self) -> None:
+        """Keeps queries from reading the shared cache for as long as the innermost level exists."""
+
     def invalidations(self, level: Any) -> list[Invalidation]:
         """Returns the invalidations that wait at one level."""
 
@@ -37,11 +43,19 @@ class _Cachalot:
         from cachalot.api import invalidate
         from cachalot.cache import cachalot_caches
 
+        self._alias = alias
         self._invalidate = partial(invalidate, db_alias=alias)
         self.levels: list[Any] = cachalot_caches.atomic_caches[alias]
 
     def add_level(self) -> None:
         self.levels.append({})
+
+    def bypass_shared_cache(self) -> None:
+        from cachalot.settings import cachalot_settings
+        from cachalot.transaction import AtomicCache
+        from django.core.cache.backends.dummy import DummyCache
+
+        self.levels[-1][cachalot_settings.CACHALOT_CACHE] = AtomicCache(DummyCache("", {}), self._alias)
 
     def invalidations(self, level: Any) -> list[Invalidation]:
         return [
@@ -65,6 +79,9 @@ class _Cacheops:
 
     def add_level(self) -> None:
         self.levels.begin()
+
+    def bypass_shared_cache(self) -> None:
+        self.levels.mark_dirty()
 
     def invalidations(self, level: Any) -> list[Invalidation]:
         return [partial(function, *arguments, **options) for function, arguments, options in level["cbs"]]
@@ -90,10 +107,12 @@ def _libraries(alias: str) -> list[_Library]:
 class CacheScope:
     """Holds back the cache updates of the current thread for the database `alias`, from now until `close`."""
 
-    def __init__(self, alias: str) -> None:
+    def __init__(self, alias: str, *, reads_shared_cache: bool = True) -> None:
         self._open = [(library, len(library.levels)) for library in _libraries(alias)]
         for library, _ in self._open:
             library.add_level()
+            if not reads_shared_cache:
+                library.bypass_shared_cache()
         self.invalidations: list[Invalidation] = []
         """What to run once the branch has committed. `close` fills the list."""
 
@@ -103,6 +122,11 @@ class CacheScope:
         for library, depth in opened:
             self.invalidations += library.invalidations(library.levels[depth])
             del library.levels[depth:]  # also the levels of blocks that the function never left
+
+
+def is_cache_hook(hook: object) -> bool:
+    """Whether `hook` is how cacheops ends its outermost block. It must run at the end of that block, in its thread."""
+    return type(getattr(hook, "__self__", None)).__module__ == "cacheops.transaction"
 
 
 def full_invalidations(alias: str) -> list[Invalidation]:

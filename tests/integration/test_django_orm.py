@@ -739,6 +739,23 @@ def test_a_script_gives_the_results_that_psycopg_gives(database, script):
     assert in_operation == plain
 
 
+@on(*SERVERS)
+def test_a_wrapper_may_add_comments_to_savepoints(database):
+    def comment(execute, sql, *more):
+        return execute(f"{sql} /*controller='seats'*/", *more)
+
+    def observe(connection):
+        shows = shop().Show.objects.using(connection.alias)
+        with connection.execute_wrapper(comment):
+            with contextlib.suppress(KeyError), transaction.atomic(connection.alias):
+                shows.create(id=8)
+                raise KeyError
+            shows.get_or_create(id=9)
+        return sorted(shows.values_list("id", flat=True))
+
+    assert observed_both_ways(database, observe) == ["[1, 2, 9]"] * 2
+
+
 @on("mariadb", "mysql")
 def test_raw_statements_count_unchanged_rows_as_on_djangos_own_connection(database):
     upsert = "INSERT INTO orm_shop_show(id, free) {} ON DUPLICATE KEY UPDATE free = VALUES(free)"

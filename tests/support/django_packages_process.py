@@ -11,6 +11,7 @@ import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from types import SimpleNamespace
 from unittest import mock
 
 import django
@@ -21,15 +22,17 @@ from django.db import IntegrityError, connection, connections, models, transacti
 from outlast import SyncClient, TransactionAborted
 from outlast.coordinator.protocol.messages import Abort, Acked, Commit, Do, Done, Prepare, Prepared, Stamp
 from outlast.participants.calls import commit_hooks
+from outlast.participants.django import publishing
 from outlast.participants.django.service import Service
 from outlast.participants.manager import Envelope
 from outlast.participants.sync_enlisted import OnDjango
-from outlast.testing import local_cluster
+from outlast.testing import local_cluster, trial
 
 APPS = {
     "cachalot": ["cachalot"],
     "cacheops": ["cacheops"],
     "triggers": ["pghistory", "pgtrigger", "pglock", "pgactivity"],
+    "tenants": ["cachalot", "django.contrib.contenttypes"],
 }
 
 _numbers = itertools.count(1)
@@ -37,8 +40,16 @@ _numbers = itertools.count(1)
 
 def set_up(package, database, redis_url):
     """Returns a model that has a table."""
+    # On SQLite, a second connection to the same file would wait for the operation's write lock.
+    billing = database | ({"NAME": f"{database['NAME']}-billing"} if "sqlite" in database["ENGINE"] else {})
+    tenants = {}
+    if package == "tenants":
+        database["ENGINE"] = "django_tenants.postgresql_backend"
+        cache = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}
+        tenants = {"CACHES": {"default": cache | {"KEY_FUNCTION": "django_tenants.cache.make_key"}}}
     settings.configure(
-        DATABASES={"default": database},
+        **tenants,
+        DATABASES={"default": database, "billing": billing},
         INSTALLED_APPS=[*APPS[package], "tests.support"],
         CACHEOPS={"support.*": {"ops": "all", "timeout": 3600}},
         CACHEOPS_REDIS=redis_url,
@@ -78,6 +89,9 @@ def in_atomic(work, meanwhile, commits):
             raise KeyError
 
 
+def _nothing(branch, done): ...
+
+
 def service_of(work, *, is_async=False):
     service = Service("seats")
 
@@ -87,10 +101,8 @@ def service_of(work, *, is_async=False):
     async def coroutine(branch):
         await sync_to_async(work)()
 
-    def nothing(branch, done): ...
-
     service.operation("work")(coroutine if is_async else plain)
-    service.undo("work")(nothing)
+    service.undo("work")(_nothing)
     return service
 
 
@@ -162,13 +174,86 @@ def with_cache(flights):
     ways = {"atomic": in_atomic, "operation": in_operation(), "recovered": in_operation(restarts=True)}
     if connection.vendor != "sqlite":
         ways |= {"async": in_operation(is_async=True), "enlist": in_enlist}
-    return {
+    reads = {
         name: [
             cached_reads(flights, way, commits=commits, is_read_meanwhile=is_read)
             for commits, is_read in itertools.product((True, False), repeat=2)
         ]
         for name, way in ways.items()
     }
+    return {"reads": reads, "shared": in_one_transaction(flights), "hooks": hooks_beside_default_block()}
+
+
+def in_one_transaction(flights):
+    """Sells a seat in each of three functions that share a database transaction, and returns the free seats."""
+    number, service = flights.create(id=next(_numbers)).id, Service("seats")
+
+    @service.operation
+    def sell(branch) -> int:
+        flight = flights.get(id=number)
+        flight.free -= 1
+        flight.save()
+        return flight.free
+
+    flights.get(id=number)
+    with trial(service.dsn(), service) as tried:
+        seen = [tried.run(sell.call()) for _ in range(3)]
+    return [*seen, flights.get(id=number).free]
+
+
+def hooks_beside_default_block():
+    """Returns the hooks that run for a service on another database, whose function opens a block on `default`."""
+    ran, service = [], Service("billing", using="billing")
+
+    @service.operation
+    def work(branch) -> None:
+        with transaction.atomic():
+            transaction.on_commit(lambda: ran.append("hook"), "billing")
+
+    work.undo(_nothing)
+    connections["billing"].ensure_connection()
+
+    async def run():
+        await (manager := service.manager()).open()
+        await send(manager, Do, f"shop-1-{next(_numbers)}")
+        await manager.close()
+
+    asyncio.run(run())
+    return ran
+
+
+def with_tenants(flights):
+    from django_tenants.utils import schema_context
+
+    def observe(way):
+        number, schemas = flights.create(id=next(_numbers)).id, []
+
+        def free():
+            with schema_context("acme"):
+                return flights.get(id=number).free
+
+        def sell():
+            with schema_context("acme"), transaction.atomic():
+                flights.filter(id=number).update(free=free() - 1)
+                transaction.on_commit(lambda: schemas.append(connection.schema_name))
+
+        free()
+        way(sell, lambda: None, True)
+        return [free(), schemas]
+
+    return {"atomic": observe(lambda work, *_: work()), "operation": observe(in_operation())}
+
+
+def published_with_history():
+    import pghistory
+
+    with mock.patch.object(publishing, "service_on", return_value=SimpleNamespace(schema="public")):
+        publishing.publish("sale", 1, {"text": "10% off, %%, %s"})
+        with pghistory.context(user=1):
+            publishing.publish("sale", 2, {"text": "10% off, %%, %s"})
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT data::json->>'text' FROM outlast_outbox")
+        return [text for (text,) in cursor]
 
 
 def with_triggers(flights):
@@ -197,13 +282,13 @@ def with_triggers(flights):
         way(work, lambda: None, True)
         return seen
 
-    return {"atomic": observe(in_atomic), "operation": observe(in_operation())}
+    return {"atomic": observe(in_atomic), "operation": observe(in_operation()), "events": published_with_history()}
 
 
 def main(package, database, redis_url=None):
     commit_hooks.WAIT_S = 60
     flights = set_up(package, json.loads(database), redis_url).objects
-    json.dump((with_triggers if package == "triggers" else with_cache)(flights), sys.stdout)
+    json.dump({"triggers": with_triggers, "tenants": with_tenants}.get(package, with_cache)(flights), sys.stdout)
 
 
 if __name__ == "__main__":

@@ -36,10 +36,18 @@ def redis_url(tmp_path_factory):
 def test_a_query_cache_shows_only_committed_rows(package, kind, request, tmp_path):
     more = [request.getfixturevalue("redis_url")] if package == "cacheops" else []
     report = report_of(package, new_database(kind, request, tmp_path), *more)
-    assert report["atomic"] == [[98, 0], [98, 0], [100, 0], [100, 0]]
-    assert report == dict.fromkeys(report, report["atomic"])
+    reads = report.pop("reads")
+    assert reads["atomic"] == [[98, 0], [98, 0], [100, 0], [100, 0]]
+    assert reads == dict.fromkeys(reads, reads["atomic"])
+    assert report == {"shared": [99, 98, 97, 100], "hooks": ["hook"]}
+
+
+def test_hooks_and_cache_invalidations_run_as_their_tenant(request, tmp_path):
+    report = report_of("tenants", new_database("postgres", request, tmp_path))
+    assert report["operation"] == report["atomic"] == [99, ["acme"]]
 
 
 def test_packages_that_prepend_statements_work_in_an_operation(request, tmp_path):
     report = report_of("triggers", new_database("postgres", request, tmp_path))
     assert report["operation"] == report["atomic"] == [1, {"user": "a;b'\\"}, True, 1]
+    assert report["events"] == ["10% off, %%, %s"] * 2
