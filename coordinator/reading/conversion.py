@@ -330,14 +330,15 @@ def _translated(hint: Any, value: Any, for_pydantic: bool) -> Any:
         return constrained.convert(value)
     members = bare_types(hint)
     if type(value) in (list, dict):
+        classes = [member for member in members if member is not type(None)]
+        if for_pydantic and len(classes) == 1 and is_table_model(classes[0]):
+            # Not validated, because the class's own constructor accepts unset keys and runs no validators.
+            return _map_parts(classes[0], value, _restored)
         for member in members:
             if for_pydantic or not is_pydantic(member):  # `_other_class` translates a model inside a dataclass
                 value = _map_parts(member, value, partial(_translated, for_pydantic=for_pydantic))
         if for_pydantic and type(value) is dict:
             value = _without_computed_fields(members, value)
-            classes = [member for member in members if member is not type(None)]
-            if len(classes) == 1 and is_table_model(classes[0]):
-                return classes[0].model_validate(value)
     elif type(value) in (float, ExactFloat):
         if float in members:
             return float(value)

@@ -30,7 +30,7 @@ _CHANGED: Final = (
 )
 _EXCLUDED: Final = "would be lost, because it has exclude=True. Remove that option, or send the value separately"
 _RELATED: Final = "would be lost, because it is a relationship. Send the related objects in a separate argument"
-_UNCONVERTED: Final = "would arrive as a string, because a table model in a union is not validated. Use a plain model"
+_UNCONVERTED: Final = "would arrive as a string, because a table model in a union is not converted. Use a plain model"
 
 
 def written_argument(converter: Converter, value: Any) -> Any:

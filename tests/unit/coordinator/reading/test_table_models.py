@@ -4,7 +4,7 @@ from datetime import date
 from decimal import Decimal
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, field_validator
 from sqlalchemy.orm.exc import DetachedInstanceError
 from sqlmodel import Field, Relationship, Session, SQLModel, create_engine
 
@@ -23,6 +23,17 @@ class Cart(SQLModel, table=True):
     price: Decimal
     day: date | None = None
     lines: list[Line] = Relationship()
+
+
+class Customer(SQLModel, table=True):
+    id: int = Field(primary_key=True)
+    email: str = Field(alias="mail")
+    items: Decimal = Field(gt=0)
+
+    @field_validator("email")
+    @classmethod
+    def in_lower_case(cls, email):
+        return email.lower()
 
 
 class Order(BaseModel):
@@ -51,15 +62,19 @@ def test_fields_arrive_with_their_types():
     ("hint", "value", "path"),
     [
         (Cart, cart(lines=[Line()]), ".lines"),
-        (Cart, Cart(price="five"), ".price"),
         (Either, Either(item=cart()), ".item.price"),
     ],
 )
-@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 def test_a_value_that_would_arrive_changed_is_rejected(hint, value, path):
     with pytest.raises(Mismatch) as caught:
         arrived(hint, value)
     assert caught.value.path == path
+
+
+def test_a_table_model_is_as_lenient_as_its_constructor():
+    sent = Customer(email="Ann@example.com", items=Decimal(-1))
+    received = arrived(Customer, sent)
+    assert (received.id, received.email, received.items) == (None, "Ann@example.com", Decimal(-1))
 
 
 def test_an_invalid_result_is_still_restored_as_a_usable_object():
