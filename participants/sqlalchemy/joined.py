@@ -27,7 +27,7 @@ from sqlalchemy.orm import (
     scoped_session,
     sessionmaker,
 )
-from sqlalchemy.orm.attributes import set_committed_value
+from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.orm.collections import collection_adapter
 
 from .lost_savepoints import report_lost_savepoints
@@ -78,19 +78,20 @@ class JoinedSession:
 
     def join(self, connection: Connection) -> None:
         """Binds the session to the branch's connection, which is in a transaction."""
+        rejected: set[Engine] = set()
 
         def check(_session: Session, _transaction: SessionTransaction, used: Connection) -> None:
             if used is not connection:
-                raise ValueError(
-                    f"the session would run this statement outside of the transaction, on {used.engine.url!r}: "
-                    "enlist that engine with a session of its own"
-                )
+                rejected.add(used.engine)
+                raise _outside(used.engine)
 
         def rolled_back(_connection: Connection) -> None:
             self._is_connection_rolled_back = True
 
         def get_bind(*arguments: Any, **options: Any) -> Any:
             bind = type(self.session).get_bind(self.session, *arguments, **options)
+            if bind is not self.engine and bind in rejected:  # `check` runs only once for each engine
+                raise _outside(bind)
             return connection if bind is self.engine else bind
 
         # With asyncpg this rollback never reaches the database, so the work would be committed after all.
@@ -109,6 +110,7 @@ class JoinedSession:
         self._listeners = [
             ("after_begin", check),
             ("after_commit", self._committed_by_application),
+            ("before_flush", lambda *_: self._changes.note_assignments()),
             ("after_rollback", lambda _session: self._changes.save_values()),
         ]
         for name, listener in self._listeners:
@@ -117,9 +119,7 @@ class JoinedSession:
     def _committed_by_application(self, session: Session) -> None:
         self._changes.record()
         if self._expires and not session.in_nested_transaction():
-            # SQLAlchemy's own expiry would also drop the values that an abort has to restore.
-            self._changes.save_values()
-            session.expire_all()
+            self._changes.expire()  # SQLAlchemy's own expiry would drop the values that an abort has to restore
 
     def keep(self) -> None:
         """Flushes and releases the session's savepoint, so that closing the session loses nothing."""
@@ -198,6 +198,13 @@ def joined_session_of(source: Any) -> JoinedSession | None:
     return JoinedSession(session, is_borrowed=is_borrowed, maker="sessionmaker", expires=session.expire_on_commit)
 
 
+def _outside(engine: Any) -> ValueError:
+    return ValueError(
+        f"the session would run this statement outside of the transaction, on {engine.url!r}: "
+        "enlist that engine with a session of its own"
+    )
+
+
 def _bind_of(session: Session) -> Any:
     """Returns the session's default engine or connection, or None if it has none."""
     try:
@@ -232,6 +239,8 @@ class _Changes:
         self.committed: WeakSet[SessionTransaction] = WeakSet()
         self._added: WeakKeyDictionary[InstanceState[Any], dict[str, Any]] = WeakKeyDictionary()
         """With the attribute values that a rollback has expired."""
+        self._before_expiry: WeakKeyDictionary[InstanceState[Any], dict[str, Any]] = WeakKeyDictionary()
+        """The column values of added objects, which replace any that were reloaded from an aborted row."""
         self._updated: WeakSet[InstanceState[Any]] = WeakSet()
         self._deleted: WeakKeyDictionary[InstanceState[Any], object] = WeakKeyDictionary()
         """With the session's identity map at that time: closing a session replaces its map."""
@@ -265,6 +274,24 @@ class _Changes:
                 elif name in state.mapper.attrs:
                     values[name] = value
 
+    def expire(self) -> None:
+        """Expires the session's objects. Added objects keep their relationships, which a retry has to store again."""
+        for instance in list(self._session.identity_map.values()):
+            state = instance_state(instance)
+            if state not in self._added:
+                self._session.expire(instance)
+                continue
+            columns = state.mapper.column_attrs.keys()
+            loaded = {name: state.dict[name] for name in columns if name in state.dict}
+            self._before_expiry[state] = loaded | self._before_expiry.get(state, {})
+            self._session.expire(instance, columns)
+
+    def note_assignments(self) -> None:
+        """Lets the values that the application has assigned since an expiry survive an abort."""
+        for state, values in self._before_expiry.items():
+            for name in values.keys() & state.committed_state.keys():
+                del values[name]
+
     def detach_deleted(self) -> None:
         """Detaches deleted objects, as a commit does."""
         for state in list(self._deleted):
@@ -273,6 +300,7 @@ class _Changes:
 
     def revert(self) -> None:
         """Restores the objects to their state before the branch."""
+        self.note_assignments()
         session = self._session
         written = {state: state.object for state in (*self._added, *self._updated, *self._deleted)}
         attached = set()
@@ -286,6 +314,9 @@ class _Changes:
         for state, values in self._added.items():
             for name in values.keys() - state.dict.keys():
                 set_committed_value(state.object, name, values[name])
+        for state, values in self._before_expiry.items():
+            for name, value in values.items():
+                set_committed_value(state.object, name, value)
 
     def _revert_attached(self, states: set[InstanceState[Any]]) -> None:
         transaction = self._session.begin()

@@ -17,7 +17,7 @@ from django.db import connections
 from django.db import transaction as django_transaction
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine, text, update
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -575,3 +575,37 @@ def test_a_commit_in_the_block_honors_expire_on_commit(bank, engine, expires, ba
     with bank.enlisted(maker) as session:
         charge(session)
     assert bank.balances()["ann"] == balance
+
+
+@pytest.mark.parametrize(("assigned", "balance"), [(None, 6), (20, 25)])
+def test_a_retry_does_not_reuse_values_that_were_loaded_from_an_aborted_row(bank, engine, assigned, balance):
+    new = Account(name="new", balance=1)
+
+    def open_account(session):
+        session.add(new)
+        session.commit()
+        if assigned is not None:
+            new.balance = assigned
+            session.flush()
+        session.execute(text("UPDATE account SET balance = balance + 5 WHERE name = 'new'"))
+        session.commit()
+        assert new.balance == balance
+
+    with suppress(KeyError), bank.enlisted(sessionmaker(engine)) as session:
+        open_account(session)
+        raise KeyError
+    assert new.balance == (assigned or 1)
+    with bank.enlisted(sessionmaker(engine)) as session:
+        open_account(session)
+    assert bank.balances()["new"] == balance
+    rows(bank.root, "DELETE FROM account WHERE name = 'new'")
+
+
+def test_every_statement_for_another_engine_is_rejected(bank, engine):
+    other = create_engine(engine.url)
+    with bank.enlisted(sessionmaker(engine, binds={Account: other})) as session:
+        for _ in range(2):
+            with pytest.raises(ValueError, match="outside of the transaction"):
+                session.execute(update(Account).values(balance=0))
+    other.dispose()
+    assert bank.balances() == UNTOUCHED
