@@ -8,7 +8,7 @@ reset before the next operation uses it.
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import asyncmy.errors
 
@@ -20,7 +20,7 @@ from .errors import is_loss, said, says_read_only
 from .flavor import NOT_DETACHING, READ_ONLY, SERVER, Flavor
 from .names import Xid, text
 from .parameters import with_parameters
-from .row_counts import found_rows
+from .row_counts import Outcome
 from .time_limit import TimeLimit
 
 _log = logging.getLogger(__name__)
@@ -36,14 +36,6 @@ _DELETES_AT_ONCE: Final = 100
 
 GRACE_S: Final = 1.0
 """How long to wait beyond the server's statement timeout before abandoning a connection."""
-
-
-class Outcome(NamedTuple):
-    """What an ORM needs to know about a statement, in the terms of the DB-API."""
-
-    description: Any = None
-    rowcount: int = -1
-    lastrowid: int | None = None
 
 
 class Session:
@@ -63,8 +55,8 @@ class Session:
         """The branch that was begun on this connection and is not known to have ended."""
         self.failed_at = 0
         """The index of the statement that failed in the last `script`."""
-        self.outcome = Outcome()
-        """Describes the first result of the last `run`."""
+        self.outcome: Any = None
+        """The `Outcome` of the last `run`."""
         self.changed = False
         """Whether the session may hold state that the next operation must not see."""
         self.on_timeout: Callable[[], None] | None = None
@@ -83,7 +75,7 @@ class Session:
                 changed = await cursor.execute(self._rendered(sql, parameters))
                 rows = await cursor.fetchall() if cursor.description is not None else None
                 last_id = cursor.lastrowid
-                self.outcome = Outcome(cursor.description, found_rows(sql, cursor), last_id)
+                self.outcome = Outcome(sql, cursor)
                 if await cursor.nextset():
                     # A procedure has results of its own, and at the end a status.
                     while await cursor.nextset():

@@ -252,7 +252,8 @@ class _Cursor:
             return 0
         # Without parameters, the branch does not unescape %%.
         self._rows = await self._connection.branch.fetch(sql if parameters else sql % (), parameters or ())
-        self.description, self.rowcount, self.lastrowid = self._connection.runs.outcome
+        done = self._connection.runs.outcome
+        self.description, self.rowcount, self.lastrowid = done.description, done.rowcount, done.lastrowid
         return self.rowcount
 
     async def executemany(self, sql: str, rows: Sequence[Any]) -> int:

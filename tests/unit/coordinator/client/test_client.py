@@ -109,6 +109,7 @@ def test_importing_the_client_loads_no_node_modules() -> None:
         "outlast.coordinator.reading.json_text",
         "outlast.coordinator.reading.references",
         "outlast.coordinator.reading.round_trip",
+        "outlast.coordinator.reading.table_models",
         "outlast.coordinator.telemetry",
         "outlast.coordinator.telemetry.tracing",
     }
