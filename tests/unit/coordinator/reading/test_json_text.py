@@ -372,3 +372,14 @@ def test_a_web_form_is_written_as_the_standard_library_writes_it():
 
     for form in (MultiValueDict({"name": ["Ann"]}), MultiDict([("name", "Ann")])):
         assert json.loads(json_of(form)) == json.loads(json.dumps(form)) == {"name": "Ann"}
+
+
+def test_a_missing_timestamp_is_not_written_as_a_date():
+    class NotATime(datetime):
+        """Like pandas' NaT, it differs from itself."""
+
+        def __ne__(self, other):
+            return True
+
+    with pytest.raises(Malformed, match="is not a date"):
+        json_of(NotATime(2026, 1, 7, tzinfo=UTC))
