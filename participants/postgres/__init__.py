@@ -15,6 +15,7 @@ pool                a lightweight connection pool
 branch              the object that an operation receives
 sync_branch         the object that a plain function receives in its thread
 savepoints          makes a branch's events follow its savepoints
+fractions           notices parameters that asyncpg would truncate
 proxies             wraps the asyncpg objects that can set a savepoint
 sandbox             a transaction that is never committed, for tests
 application         an application's own asyncpg connection as a branch

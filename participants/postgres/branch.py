@@ -10,6 +10,7 @@ from ..calls.running import used_too_late
 from ..calls.tracking import block, lend, statement
 from ..events.event import Publishes
 from ..manager import BranchId
+from .fractions import check_fractions, has_fraction
 from .savepoints import SavepointBlock, Savepoints
 from .sync_branch import SyncPostgresBranch
 
@@ -96,6 +97,7 @@ class PostgresBranch(Publishes):
         """Runs SQL, and returns the last command tag, such as `UPDATE 1`. Several statements can take no arguments."""
         if self._unused and _COMES_FIRST.match(query):
             return await self._execute_first(query, *arguments)
+        await self._check_fractions(query, [arguments])
         tag = str(await self._savepoints.run(query, self._usable(query).execute, query, *arguments))
         self.wrote = self.wrote or _CHANGED.match(tag) is not None
         return tag
@@ -103,11 +105,14 @@ class PostgresBranch(Publishes):
     @statement
     async def executemany(self, query: str, rows: Sequence[Sequence[Any]]) -> None:
         """Runs one statement for each of `rows`."""
+        rows = list(rows)  # a generator can only be read once
+        await self._check_fractions(query, rows)
         await self._savepoints.run(query, self._usable(query).executemany, query, rows)
 
     @statement
     async def fetch(self, query: str, *arguments: Any) -> list[Any]:
         """Runs a query, and returns all rows."""
+        await self._check_fractions(query, [arguments])
         rows: list[Any] = await self._savepoints.run(query, self._usable(query).fetch, query, *arguments)
         self._returned(query, bool(rows))
         return rows
@@ -115,6 +120,7 @@ class PostgresBranch(Publishes):
     @statement
     async def fetchrow(self, query: str, *arguments: Any) -> Any:
         """Runs a query, and returns the first row, or None."""
+        await self._check_fractions(query, [arguments])
         row = await self._savepoints.run(query, self._usable(query).fetchrow, query, *arguments)
         self._returned(query, row is not None)
         return row
@@ -174,6 +180,11 @@ class PostgresBranch(Publishes):
                 return str(await connection.execute(query, *arguments))
             await self._begin_again(query)
             return "SET"
+
+    async def _check_fractions(self, query: str, rows: Sequence[Sequence[Any]]) -> None:
+        if has_fraction(rows):
+            # The statement is cached, so running it afterwards needs no further round trip to prepare it.
+            check_fractions(await self._usable(query)._prepare(query, use_cache=True), rows)  # noqa: SLF001
 
     async def _isolation_level(self) -> str:
         """Returns the level in upper case. The operation's choice comes first, because a sandbox does not apply it."""

@@ -19,7 +19,7 @@ from sqlalchemy.util import greenlet_spawn
 from ..calls.rollbacks import RollbackGuard
 from ..calls.write_recognition import Effect, effect_of, effect_with_result
 from ..operations import Refuse
-from .fractions import is_fraction, require_no_truncation
+from ..postgres.fractions import check_fractions, has_fraction
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
 from .session_block import NESTED, BranchSession, Savepoints, SessionBlock
 
@@ -98,7 +98,7 @@ class AsyncpgConnection:
     set_type_codec = close = staticmethod(_nothing)
     terminate = failed = staticmethod(_ignore)
     rejects_fractions = False
-    """Set for a synchronous session. An async one behaves as asyncpg always does."""
+    """Set for a synchronous session. Its code was probably written for psycopg, which never truncates."""
 
     def __init__(
         self, branch: Any, connection: Any, savepoints: Savepoints, isolation_level: Callable[[], Awaitable[str]]
@@ -122,8 +122,8 @@ class AsyncpgConnection:
     async def executemany(self, query: str, rows: Sequence[Sequence[Any]]) -> None:
         """Runs one statement for each of `rows`."""
         self.block.guard.enter()
-        if self.rejects_fractions and any(is_fraction(value) for row in rows for value in row):
-            require_no_truncation(await self._branch.prepare(query), rows)
+        if self.rejects_fractions and has_fraction(rows):
+            check_fractions(await self._branch.prepare(query), rows, strict=True)
         await self._branch.executemany(query, rows)
 
     async def prepare(self, query: str, *, name: str | None = None) -> "_NestedStatement | _GuardedStatement":
@@ -148,8 +148,7 @@ class _GuardedStatement:
         return getattr(self._prepared, name)
 
     async def fetch(self, *arguments: Any) -> Any:
-        if self._rejects_fractions:
-            require_no_truncation(self._prepared, [arguments])
+        check_fractions(self._prepared, [arguments], strict=self._rejects_fractions)
         await self._guard.wait_to_use_branch()
         if self._effect is Effect.NONE:
             return await self._prepared.fetch(*arguments)

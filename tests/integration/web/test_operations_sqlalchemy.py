@@ -362,6 +362,46 @@ async def test_a_plain_function_never_truncates_a_fraction(postgres_bench, caplo
     assert ("would truncate it" in caplog.text) is (balance == 100)
 
 
+async def in_session(branch, statement, value):
+    async with branch.session() as session:
+        await session.execute(text(statement.replace("$1", ":value")), {"value": value})
+
+
+WAYS_TO_RUN = {
+    "execute": lambda branch, statement, value: branch.execute(statement, value),
+    "executemany": lambda branch, statement, value: branch.executemany(statement, iter([(1,), (value,)])),
+    "fetch": lambda branch, statement, value: branch.fetch(statement, value),
+    "fetchval": lambda branch, statement, value: branch.fetchval(statement, value),
+    "session": in_session,
+}
+
+
+@pytest.mark.parametrize("way", WAYS_TO_RUN)
+async def test_a_truncated_factor_is_an_error_and_another_truncation_is_a_warning(postgres_bench, caplog, way):
+    setting = Operations()
+
+    @setting.operation("set")
+    async def set_balance(branch: Any, to: str, value: float) -> None:
+        await WAYS_TO_RUN[way](branch, f"UPDATE account SET balance = {to} WHERE name = 'ann' -- {way}", value)
+
+    await postgres_bench.restart(setting)
+    for to, value, balance, logged in [
+        ("balance * $1", 0.5, 100, ["would truncate it"]),
+        ("$1*balance", 1.5, 100, ["would truncate it"]),
+        ("balance / (1 + $1)", 0.25, 100, ["would truncate it"]),
+        ("balance * $1", 2.0, 200, []),
+        ("balance * CAST($1 AS numeric)", 0.5, 100, []),
+        ("/* rounded down */ $1 /* on purpose */", 7.5, 7, ["the driver truncates"]),
+        ("/* rounded down */ $1 /* on purpose */", 8.5, 8, []),
+    ]:
+        caplog.clear()
+        gid = postgres_bench.gid()
+        if isinstance(await postgres_bench.prepare(gid, op="set", to=to, value=value), Prepared):
+            await postgres_bench.commit(gid)
+        assert await postgres_bench.balance("ann") == balance, to
+        assert [each for each in ("would truncate it", "the driver truncates") if each in caplog.text] == logged, to
+
+
 async def test_a_failed_flush_is_reported_with_its_own_error(database, caplog):
     failing = Operations()
 
