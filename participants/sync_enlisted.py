@@ -154,7 +154,10 @@ class OnSession(SyncEnlisted):
         return self._bind.connection.driver_connection
 
     def _enter(self) -> Any:
+        from .sqlalchemy.other_connections import watch_other_connections
+
         super()._enter()
         self._blocks.callback(self._source.leave)
         self._source.join(self._bind)
+        watch_other_connections(self._bind)
         return self._source.session

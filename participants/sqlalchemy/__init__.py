@@ -2,6 +2,7 @@
 
 application     enlists an application's own async engine or session in its transaction
 joined          keeps an enlisted session's objects and hooks consistent with the outcome
+other_connections warns of writes that bypass an enlisted engine's session
 first_savepoint saves the round trips for an enlisted session's first savepoint on PostgreSQL
 lost_savepoints reports the real error when MariaDB or MySQL rolls back a whole branch
 operations      provides `branch.session()`, a session in the transaction of an operation
@@ -9,6 +10,5 @@ sync_sessions   provides that session to plain functions
 on_sqlite       provides it on SQLite
 session_block   maps the transactions of that session to savepoints of the branch
 readded         notices an object that is added to that session again although its INSERT was undone
-fractions       keeps asyncpg from truncating the parameters of a plain function's session
 json_values     decodes JSON in the results of that session on PostgreSQL
 """

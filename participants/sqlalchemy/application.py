@@ -16,6 +16,7 @@ from sqlalchemy.orm import SessionTransaction
 from ..calls.enlisted_statements import StatementWatch
 from .first_savepoint import SET_FIRST_SAVEPOINT, use_first_savepoint
 from .joined import JoinedSession
+from .other_connections import watch_other_connections
 
 _SESSION_CLASSES: Final = frozenset({"AsyncSession", "async_scoped_session"})
 _DONE_BY_BRANCH: Final = frozenset({"commit", "flush", "close", "remove"})
@@ -90,6 +91,8 @@ class SqlAlchemy:
     def watch_statements(self, transaction: object) -> None:
         """From now on, a statement that is not awaited makes `keep` and `prepare` raise RuntimeError."""
         self._watch.start(transaction, self.connection, self._bind.sync_connection, is_harmless=self._is_harmless)
+        assert self._bind.sync_connection is not None, "it is connected"
+        watch_other_connections(self._bind.sync_connection)
 
     def _is_harmless(self, name: str) -> bool:
         class_name, _, method = name.rpartition(".")

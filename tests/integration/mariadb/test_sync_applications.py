@@ -558,6 +558,20 @@ def test_the_session_of_flask_sqlalchemy_can_be_enlisted(bank, engine, commits):
         assert db.session.get(Account, "ann").balance == bank.balances()["ann"] == (90 if commits else 100)
 
 
+def test_a_write_through_another_session_of_an_enlisted_engine_is_reported(bank, engine, caplog):
+    engine = create_engine(engine.url)  # with room for a second connection
+    with Session(engine) as other:
+        with bank.enlisted(engine) as session:
+            session.get(Account, "ann").balance -= 10
+        assert "another of its connections" not in caplog.text
+        with bank.enlisted(engine):
+            other.get(Account, "bob").balance -= 10
+            other.commit()
+    engine.dispose()
+    assert "another of its connections" in caplog.text
+    assert bank.balances() == {"ann": 90, "bob": 90}
+
+
 @pytest.mark.parametrize(("expires", "balance"), [(True, 89), (False, 99)])
 def test_a_commit_in_the_block_honors_expire_on_commit(bank, engine, expires, balance):
     def charge(session):

@@ -64,6 +64,29 @@ async def test_a_sessionmaker_can_be_enlisted(bank: Bank, client: Client, engine
     assert await bank.balance("ann") == 70
 
 
+async def test_a_write_through_another_connection_of_an_enlisted_engine_is_reported(bank, client, caplog):
+    engine = create(address_of(bank.dsn))
+
+    async def run(statement):
+        async with engine.begin() as other:
+            await other.execute(text(statement))
+
+    async with client.transaction(wait="ended") as tx, tx.enlist("bank", engine) as first:
+        first.add(Account(name="first", balance=0))
+        async with tx.enlist("bank", engine, branch="second") as second:
+            second.add(Account(name="second", balance=0))
+        await run("SELECT 1")
+    await run("UPDATE account SET balance = 90 WHERE name = 'ann'")
+    assert "another of its connections" not in caplog.text
+
+    async with client.transaction(wait="ended") as tx, tx.enlist("bank", engine):
+        await run("UPDATE account SET balance = 80 WHERE name = 'ann'")
+        await run("UPDATE account SET balance = 70 WHERE name = 'ann'")
+    await engine.dispose()
+    assert caplog.text.count("another of its connections") == 1
+    assert await bank.balance("ann") == 70
+
+
 async def test_a_missing_await_aborts(bank: Bank, client: Client, engine: AsyncEngine) -> None:
     scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
     for target in ("session", "scoped", "connection"):

@@ -1,0 +1,52 @@
+"""Warns if an application enlists an engine, and then writes through another of that engine's connections.
+
+This usually means that it ignores the session that `enlist` returns, and uses a global one such as Flask's
+`db.session`. It is not an error, because a program may want an audit row to survive an abort.
+"""
+
+import logging
+from contextvars import ContextVar
+from typing import Any, Final
+from weakref import WeakSet
+
+from sqlalchemy import Connection, Engine, event
+
+from ..calls.write_recognition import is_write
+
+_log = logging.getLogger(__name__)
+
+_enlisted: Final[ContextVar[tuple[Connection, ...]]] = ContextVar("outlast_enlisted_connections", default=())
+"""The connections that this task or thread has enlisted. Each is closed when its branch is prepared or rolled back."""
+
+_all_enlisted: Final[WeakSet[Connection]] = WeakSet()
+_watched: Final[WeakSet[Engine]] = WeakSet()
+_reported: Final[WeakSet[Engine]] = WeakSet()
+
+
+def watch_other_connections(enlisted: Connection) -> None:
+    """Watches the current task or thread for as long as `enlisted` is open."""
+    _all_enlisted.add(enlisted)
+    _enlisted.set((*(each for each in _enlisted.get() if not each.closed), enlisted))
+    if enlisted.engine not in _watched:
+        _watched.add(enlisted.engine)
+        # Adding a listener fails any thread that is running the same event's listeners, and tracing libraries use the
+        # cursor events.
+        event.listen(enlisted.engine, "after_execute", _check)
+
+
+def _check(connection: Connection, _sql: object, _rows: object, _row: object, _options: object, result: Any) -> None:
+    engine = connection.engine
+    if (
+        connection not in _all_enlisted
+        and engine not in _reported
+        and any(each.engine is engine and not each.closed for each in _enlisted.get())
+        and is_write(result.context.statement)
+    ):
+        _reported.add(engine)
+        _log.warning(
+            "%r is enlisted in a transaction, but this write used another of its connections, so the write remains "
+            "if the transaction aborts. Use the session that `enlist` returns, or enlist your own session instead of "
+            "the engine. This warning is logged only once",
+            engine,
+            stack_info=True,
+        )
