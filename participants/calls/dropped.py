@@ -19,8 +19,22 @@ from .patching import Method, wrap_method
 
 _T = TypeVar("_T")
 
-_collecting: Final[set[int]] = set()
-"""The thread in which the garbage collector is running, if any."""
+
+class _Latest:
+    """Stores the attributes `start` and `stop` in one slot, so that it holds whichever was set last."""
+
+    __slots__ = ("details",)
+    details: object
+
+
+for _phase in ("start", "stop"):
+    setattr(_Latest, _phase, vars(_Latest)["details"])
+
+_latest: Final = _Latest()
+"""The details that the garbage collector has last reported, in any thread."""
+
+_in_thread: Final = threading.local()
+"""The details of this thread's last collection, as the attributes `start` and `stop`."""
 
 
 @cache
@@ -38,18 +52,14 @@ def on_dropped_coroutine(handle: Callable[[Coroutine[Any, Any, Any]], bool]) -> 
 
 @cache
 def _watch_collector() -> None:
-    def track(phase: str, _details: object) -> None:
-        if phase == "start":
-            _collecting.add(threading.get_ident())
-        else:
-            _collecting.discard(threading.get_ident())
-
-    gc.callbacks.append(track)
+    # Only built-in functions will do. Signal handlers run inside Python functions, and the collector would swallow
+    # their exceptions, such as KeyboardInterrupt or a task queue's time limit.
+    gc.callbacks.extend([partial(setattr, _latest), partial(setattr, _in_thread)])
 
 
 def is_collected() -> bool:
     """Whether the garbage collector is dropping the coroutine, which may then be old and belong to another request."""
-    return threading.get_ident() in _collecting
+    return hasattr(_in_thread, "start") and _in_thread.start is _latest.details
 
 
 def of_unknown_origin(coroutine: Coroutine[Any, Any, Any]) -> str:
