@@ -51,7 +51,7 @@ class SyncPostgres(SyncEnlisted):
         return self._blocks.enter_context(self._source.connection()) if is_pool else self._source
 
     def _timeouts_ms(self) -> Any:
-        if self._driver.info.transaction_status:
+        if self._driver.info.transaction_status and not self._driver.closed:
             raise ValueError(f"the connection is in a transaction already, {self._WHY_IN_TRANSACTION}")
         autocommit = self._driver.autocommit
         try:
@@ -60,9 +60,12 @@ class SyncPostgres(SyncEnlisted):
         finally:
             if self._driver.info.transaction_status:
                 # A signal handler's exception has interrupted the query, so the connection accepts no other command.
-                self._driver.close()
+                self._disconnect()
             if not self._driver.closed:
                 self._driver.autocommit = autocommit
+
+    def _disconnect(self) -> None:
+        self._driver.close()
 
     def _enter(self) -> Any:
         """Enters the library's block, and returns what the application uses."""
@@ -93,6 +96,10 @@ class DjangoBranch(OnDjango, SyncPostgres):
     @property
     def _always_commits(self) -> bool:
         return self._is_psycopg2  # psycopg 3 knows from the server that the transaction has ended
+
+    def _disconnect(self) -> None:
+        super()._disconnect()
+        self._source.close()  # Django would otherwise go on using a persistent connection
 
     @contextmanager
     def _cursor(self) -> Iterator[Any]:

@@ -583,6 +583,28 @@ async def test_an_exception_that_interrupts_enlist_is_not_replaced(shop: Shop) -
     await in_thread(view)
 
 
+async def test_django_reconnects_after_an_exception_has_interrupted_enlist(shop: Shop) -> None:
+    def view() -> None:
+        connection.ensure_connection()
+        driver = connection.connection
+        wait = driver.wait
+
+        def interrupt_a_query(steps: Any, *arguments: Any, **options: Any) -> Any:
+            if steps.__name__ != "_execute_gen":
+                return wait(steps, *arguments, **options)
+            driver.pgconn.send_query(b"SELECT 1")
+            raise TimeoutError
+
+        driver.wait = interrupt_a_query
+        with pytest.raises(TimeoutError), shop.client.transaction() as tx, tx.enlist("shop", connection):
+            pass
+        with shop.client.transaction() as tx, tx.enlist("shop", connection):
+            Order.objects.create(number=1)
+
+    await in_thread(view)
+    assert shop.orders == [1]
+
+
 async def test_a_block_keeps_its_client_alive(shop: Shop) -> None:
     def view() -> None:
         with SyncClient([shop.node.url]).transaction() as tx, tx.enlist("shop", connection):
