@@ -6,12 +6,13 @@ returns, because a compensation could otherwise overtake the work that it compen
 
 import asyncio
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any
 
 from ..manager import BranchId
+from .missing_awaits import require_awaits
 from .outcomes import Refuse
 from .placement import Placement, placement_of
 from .running import OutsideWrites, RunningCall
@@ -37,13 +38,18 @@ class MethodCaller:
         method = getattr(owner, name)
         if name not in self._placements:
             self._placements[name] = placement_of(method, self._threads)
-        value = NEEDS_THE_LOOP
-        if (placement := self._placements[name]) is not None and not placement.on_loop:
-            call = RunningCall(f"{type(owner).__name__}.{name}", key, OutsideWrites.DECLARED)
-            value = await self._in_thread(ThreadedCall(call, placement), key, lambda: method(key, *arguments))
-        if value is NEEDS_THE_LOOP:
-            value = method(key, *arguments)
-        return await value if inspect.isawaitable(value) else value
+        call = RunningCall(f"{type(owner).__name__}.{name}", key, OutsideWrites.DECLARED)
+        with require_awaits(call, owner, (key, *arguments)):
+            value = NEEDS_THE_LOOP
+            if (placement := self._placements[name]) is not None and not placement.on_loop:
+                value = await self._in_thread(ThreadedCall(call, placement), key, lambda: method(key, *arguments))
+            if value is NEEDS_THE_LOOP:
+                value = method(key, *arguments)
+            if inspect.isawaitable(value):
+                value = await value
+            while isinstance(value, Coroutine):  # an `async def` that ends with `return self.client.post(...)`
+                value = await value
+        return value
 
     async def _in_thread(self, threaded: ThreadedCall, key: BranchId, function: Callable[[], Any]) -> Any:
         loop = asyncio.get_running_loop()

@@ -265,3 +265,84 @@ async def test_a_prepare_that_returns_the_services_response_is_not_read_only(ope
         assert await adapter.send(Prepare) == Refused(gid="shop-1-1", branch="b", reason="operation_failed")
         assert adapter.charge == "reversed"
     assert "Forgetful.prepare must return Held() or Unchanged(), not SimpleNamespace" in caplog.text
+
+
+class Stream:
+    """An async client of a broker."""
+
+    def __init__(self):
+        self.sent = []
+
+    async def add(self, value):
+        await asyncio.sleep(0)
+        self.sent.append(value)
+        return "m1"
+
+
+class Forwarding(PerBranchManager):
+    def __init__(self, records):
+        super().__init__(records)
+        self.stream = Stream()
+
+    send = Blind.send
+
+
+class WithoutAwait(Forwarding):
+    async def do(self, branch, payload):
+        self.stream.add("message")
+
+
+class StoredWithoutAwait(Forwarding):
+    async def do(self, branch, payload):
+        sending = self.stream.add("message")
+        assert sending is not None
+
+
+class PlainWithoutAwait(Forwarding):
+    def do(self, branch, payload):
+        self.stream.add("message")
+
+
+class GlobalWithoutAwait(Forwarding):
+    async def do(self, branch, payload):
+        Stream().add(payload)
+
+
+@pytest.mark.parametrize("kind", [WithoutAwait, StoredWithoutAwait, PlainWithoutAwait, GlobalWithoutAwait])
+async def test_a_step_with_a_missing_await_is_not_done(opened, caplog, kind):
+    async with opened(kind) as adapter:
+        assert await adapter.send(Do, kind="retry") == Pending(gid="shop-1-1", branch="b", reason="operation_failed")
+    assert f"{kind.__name__}.do called Stream.add() without await" in caplog.text
+
+
+async def test_a_compensation_with_a_missing_await_is_not_acknowledged(opened):
+    class Careless(Forwarding):
+        async def do(self, branch, payload): ...
+
+        async def undo(self, branch, payload, done):
+            self.stream.add("refund")
+
+    async with opened(Careless) as adapter:
+        assert isinstance(await adapter.send(Do), Done)
+        assert isinstance(await adapter.send(Undo), Pending)
+
+
+async def test_a_returned_coroutine_is_awaited(opened):
+    class Returning(Forwarding):
+        async def do(self, branch, payload):
+            return self.stream.add("message")
+
+    async with opened(Returning) as adapter:
+        assert await adapter.send(Do, kind="retry") == Done(gid="shop-1-1", branch="b", result=b'"m1"')
+        assert adapter.stream.sent == ["message"]
+
+
+async def test_an_unrelated_missing_await_only_raises_an_alarm(opened, caplog):
+    class Pausing(Forwarding):
+        async def do(self, branch, payload):
+            asyncio.sleep(1)
+
+    async with opened(Pausing) as adapter:
+        with pytest.warns(RuntimeWarning, match="never awaited"):
+            assert isinstance(await adapter.send(Do, kind="retry"), Done)
+    assert "ALARM: in branch b of shop-1-1, Pausing.do called sleep() without await" in caplog.text

@@ -1,0 +1,61 @@
+"""Notices a missing `await` in a method of a custom resource manager, such as `self.redis.xadd(...)`.
+
+Such a method has no branch object through which its work must pass. So a dropped coroutine counts as the method's work
+if it holds the manager, one of the manager's attributes or one of the arguments. Any other one only raises an alarm,
+because a method that fails is retried, and may never succeed.
+"""
+
+from collections.abc import Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Final
+
+from .dropped import is_collected, on_dropped_coroutine
+from .references import holds
+from .running import RunningCall
+
+_VALUES: Final = (type(None), int, float, str, bytes)
+"""Unrelated code can hold the same object of one of these types."""
+
+
+class _Watch:
+    def __init__(self, call: RunningCall, owner: object, arguments: Sequence[object]) -> None:
+        self.call, self.owner, self.arguments = call, owner, arguments
+        self.mistake: str | None = None
+        self.is_over = False
+
+    def notice(self, coroutine: Coroutine[Any, Any, Any]) -> bool:
+        # A collected coroutine may be left over from another call.
+        if self.is_over or self.call.restarts or is_collected():
+            return self.call.restarts
+        what = f"called {getattr(coroutine, '__qualname__', coroutine)}() without await, so it did not run"
+        own = (self.owner, *self.arguments, *getattr(self.owner, "__dict__", {}).values())
+        if holds(coroutine, [each for each in own if not isinstance(each, _VALUES)]):
+            self.mistake = self.mistake or what
+            return True
+        self.call.alarm(what, is_loss=True)
+        return False
+
+
+_watch: Final[ContextVar[_Watch | None]] = ContextVar("outlast_method_watch", default=None)
+
+
+@contextmanager
+def require_awaits(call: RunningCall, owner: object, arguments: Sequence[object]) -> Iterator[None]:
+    """Raises `RuntimeError` if the block, which calls a method of `owner`, ends normally but has dropped its work."""
+    on_dropped_coroutine(_notice)
+    watch = _Watch(call, owner, arguments)
+    token = _watch.set(watch)
+    try:
+        yield
+    finally:
+        watch.is_over = True
+        _watch.reset(token)
+    if watch.mistake is not None:
+        # Not `Refuse`, which would claim that the method has had no effect.
+        raise RuntimeError(f"{call.name} {watch.mistake}: await it, in an `async def`")
+
+
+def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
+    watch = _watch.get()
+    return watch is not None and watch.notice(coroutine)
