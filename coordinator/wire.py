@@ -243,6 +243,8 @@ def answer_to_wire(message: Request, answer: Answer) -> tuple[int, dict[str, Any
             body["reserved"] = True
         return 200, body
     match answer:
+        case Done() if answer.fault is not None:
+            return 200, {"state": "done", "result": None, "result_lost": answer.fault}
         case Done():
             return 200, {"state": "done", "result": None if answer.result is None else json_value(answer.result)}
         case Refused():
@@ -342,6 +344,8 @@ def _refusal_from_wire(message: Request, body: dict[str, Any]) -> Refused:
 
 def _step_from_wire(message: Do | Halt, body: dict[str, Any]) -> Answer:
     gid, branch, state = message.gid, message.branch, body.get("state")
+    if state == "done" and isinstance(lost := body.get("result_lost"), str):
+        return Done(gid=gid, branch=branch, fault=_text(lost))
     if state == "done":
         return Done(gid=gid, branch=branch, result=_result_from_wire(body))
     if state == "refused":

@@ -510,7 +510,7 @@ class PerBranchManager:
                 self.__cut_short.note(key)
                 return Refused(gid=gid, branch=branch, reason=refuse.reason), True
             _log.error("step %s of %s is done, but its result is lost: %s", branch, gid, refuse.reason)
-            return Done(gid=gid, branch=branch), False
+            return Done(gid=gid, branch=branch, fault=refuse.reason), False
 
     async def __undone(self, key: BranchId, stored: StepRecord, message: StepRequest) -> str | None:
         """Runs `undo`. Returns None on success, or else the reason for the failure."""

@@ -114,7 +114,7 @@ class StepRecord(Kept, frozen=True, kw_only=True):
 
     kind, after, deciding: as in `Do`. The coordinator may ask for them after a restore.
     payload, result: JSON text, kept for as long as the step can be compensated.
-    reason: the reason for the refusal. Used in REFUSING and REFUSED.
+    reason: in REFUSING and REFUSED, the reason for the refusal. In DONE, why the result was lost, if it was.
     """
 
     state: StepState = StepState.UNKNOWN
@@ -261,7 +261,8 @@ def finish(
     begun = _begun(stored, message)
     match outcome:
         case Done():
-            return Reaction(record=replace(begun, state=_DONE, result=outcome.result), answer=outcome)
+            done = replace(begun, state=_DONE, result=outcome.result, reason=outcome.fault)
+            return Reaction(record=done, answer=outcome)
         case Started():
             return Reaction(record=replace(begun, state=_STARTED), answer=outcome)
         case Refused() if undo_refused:
@@ -307,7 +308,7 @@ def _answer(reply: StepReply, record: StepRecord, message: StepRequest) -> Answe
         case StepReply.LATER:
             return None
         case StepReply.DONE:
-            return Done(gid=gid, branch=branch, result=record.result)
+            return Done(gid=gid, branch=branch, result=record.result, fault=record.reason)
         case StepReply.STARTED:
             return Started(gid=gid, branch=branch)
         case StepReply.REFUSAL:

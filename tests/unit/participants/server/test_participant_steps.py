@@ -319,7 +319,9 @@ async def test_an_unencodable_result_does_not_hide_an_effect(tmp_path, caplog):
         assert (await caller.send(do(cents=5))).reason.startswith("result_not_json")
         assert till.sales == {}, "it is undone before it is refused"
         with caplog.at_level(logging.ERROR):
-            assert await caller.send(do(2, cents=5, kind="pivot")) == Done(gid="shop-1-2", branch="b")
+            lost = Done(gid="shop-1-2", branch="b", fault="result_not_json: object is not JSON")
+            for _ in range(2):
+                assert await caller.send(do(2, cents=5, kind="pivot")) == lost
         assert "its result is lost" in caplog.text
         till.result = Started()
         assert await caller.send(do(3, cents=5)) == messages.Started(gid="shop-1-3", branch="b")
