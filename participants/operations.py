@@ -53,6 +53,7 @@ Functions registered with `on` handle the events that other services publish (se
 
 import inspect
 import logging
+import types
 import typing
 from collections.abc import Callable, Collection, Coroutine
 from enum import Enum
@@ -503,6 +504,13 @@ def result_of(value: object, most: int | None = None) -> bytes | None:
     return in_ascii(text)
 
 
+_HANDLER_HINTS: Final = {
+    "key": "; to get the event's key, annotate it as EventKey",
+    **dict.fromkeys(("data", "event", "payload"), "; a handler receives each field of the data as its own argument"),
+}
+"""What to say if an event lacks a field for a handler's parameter with this name."""
+
+
 class _Operation:
     """A registered function and the types of its arguments. The first `given` parameters are not from the payload."""
 
@@ -538,15 +546,16 @@ class _Operation:
         self.undo_refused, self.hears = False, hears
         parameters = list(inspect.signature(function).parameters.values())[given:]
         hints = typing.get_type_hints(function, include_extras=True)
-        self.key_parameters = [parameter.name for parameter in parameters if hints.get(parameter.name) is EventKey]
+        self.key_parameters = [parameter.name for parameter in parameters if _is_event_key(hints.get(parameter.name))]
         if self.key_parameters and not hears:
             raise TypeError(f"{what}: only an event handler can have a parameter of type EventKey")
-        hints |= dict.fromkeys(self.key_parameters, str)
         self.kinds: dict[str, Converter] = {}
         self.done = Converter(hints.get("done", Any), lenient=True)
         self.result_types: list[Converter] = []
         self.defaults: dict[str, Any] = {}
         for parameter in parameters:
+            if parameter.kind is parameter.VAR_KEYWORD:
+                raise TypeError(f"{what}: **{parameter.name} is not supported; declare one parameter for each field")
             if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
                 raise TypeError(f"{what}: parameter {parameter.name!r} cannot be passed by keyword")
             if parameter.name == "op":
@@ -653,7 +662,7 @@ class _Operation:
         accepted: the operation has already run with these arguments, so a class's validation must not refuse them now.
         """
         for missing in sorted(self.required - arguments.keys()):
-            hint = "; to get the event's key, annotate it as EventKey" if self.hears and missing == "key" else ""
+            hint = _HANDLER_HINTS.get(missing, "") if self.hears else ""
             raise Refuse(f"bad_arguments: {self.name} needs {missing}{hint}")
         for key, value in arguments.items():
             converter = self.kinds.get(key)
@@ -668,6 +677,13 @@ class _Operation:
                 arguments[key] = converter.convert(value)
             except Mismatch as error:
                 raise Refuse(f"bad_arguments: {key}{error.path} of {self.name} {error.problem}") from error
+
+
+def _is_event_key(hint: Any) -> bool:
+    """Whether `hint` is `EventKey`, possibly optional or in `Annotated`."""
+    if typing.get_origin(hint) in (typing.Union, types.UnionType, typing.Annotated):
+        return any(map(_is_event_key, typing.get_args(hint)))
+    return hint is EventKey
 
 
 def _covers(kinds: Collection[Any], kind: Any) -> bool:

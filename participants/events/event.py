@@ -76,14 +76,15 @@ def published(topic: str, key: Key, data: dict[str, Any], after_s: Delay) -> Pub
         raise ValueError(
             f"the data of {topic} cannot contain {MARK}: a saga step would treat it as a reference to a result"
         )
-    return Published(topic, key_text, text.decode(), _delay_s(after_s))
+    # A member of a `(str, Enum)` class is formatted as its name.
+    return Published(str.__str__(topic), key_text, text.decode(), _delay_s(after_s))
 
 
 def _key_text(key: object) -> str:
     """The key as text, spelled as it would be in the event's data."""
     value = key.value if isinstance(key, Enum) else key
     if isinstance(value, str):
-        text = value
+        text = str.__str__(value)
     elif isinstance(value, Key) and not isinstance(value, bool):
         text = json_of(value).decode().strip('"')
     else:

@@ -5,8 +5,11 @@ subscriber (the column `listener`). An event is deleted from the first table in 
 copies into the second.
 """
 
+import logging
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol, runtime_checkable
+
+_log = logging.getLogger(__name__)
 
 ABOUT_LIMIT: Final = 100
 """The maximum number of events with one key that are listed from each of the two tables."""
@@ -58,6 +61,16 @@ class Census(NamedTuple):
     waiting: Mapping[str, Count]
 
 
+def report_reused_id(topic: str, key: str) -> None:
+    """Logs that `Outbox.move` gives an event a new id."""
+    _log.warning(
+        "an event (topic %s, key %s) has the id of a different event, so it gets a new one. Do not set the column `id`,"
+        " or give each event its own value",
+        topic,
+        key,
+    )
+
+
 class Outbox(Protocol):
     """The event tables of one database. Methods raise `Unavailable`. Their changes are durable when they return."""
 
@@ -78,6 +91,8 @@ class Outbox(Protocol):
 
         Returns the lowest and the highest number of a copy, or None if nothing was done, for example because another
         server has moved one of these events. No event may be lost or overtake another if the outbox reuses its numbers.
+
+        If another event with the same id is waiting, an identical event is dropped, and a different one gets a new id.
         """
         ...
 

@@ -16,12 +16,13 @@ arrives. `_unindexed` and `SqlOutbox._sized` keep it from relying on either.
 # ruff: noqa: S608  # statements consist of constants, numbers and quoted literals
 
 import time
+import uuid
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from ..events.event import Published
-from ..events.outbox import ABOUT_LIMIT, Census, Count, Left, Waiting
+from ..events.outbox import ABOUT_LIMIT, Census, Count, Left, Waiting, report_reused_id
 from .connection import Connection, Connections, Dialect, Locked
 from .connection_queue import Rank
 
@@ -51,6 +52,7 @@ class _Copy(NamedTuple):
     id: str
     source: int
     n: int
+    has_new_id: bool = False
 
 
 def _unindexed(condition: str) -> str:
@@ -168,18 +170,55 @@ class SqlOutbox:
             copies = await self._plan(connection, numbers, listeners)
             if {copy.source for copy in copies} != set(numbers):
                 return None
-            deletion = self._dialect.deletion(self._outbox, numbers)
-            try:
-                # Two servers may share a database. The second one deletes fewer rows, and rolls back its copies.
-                deleted = await connection.script("START TRANSACTION", *self._insertions(copies), deletion)
-                moved = deleted == len(numbers) and await self._all_exist(connection, copies)
-                await connection.script("COMMIT" if moved else "ROLLBACK")
-            except BaseException:
-                connection.close()  # rolls back the open transaction
-                raise
+            skipped = await self._transfer(connection, copies)
+            if skipped:
+                copies = await self._with_distinct_ids(connection, copies, {copy.id for copy in skipped})
+                skipped = await self._transfer(connection, copies, duplicates={copy.id for copy in skipped})
+            moved = skipped == []
         await self._reach_standbys()
         self._waiting_rows += len(copies) if moved else 0
         return (min(copy.n for copy in copies), max(copy.n for copy in copies)) if moved else None
+
+    async def _transfer(
+        self, connection: Connection, copies: Sequence[_Copy], duplicates: Collection[str] = ()
+    ) -> list[_Copy] | None:
+        """Inserts the copies and deletes their events, in a transaction that commits only if the result is empty.
+
+        Returns the copies that were skipped because their id or number was taken, or None if an event has disappeared.
+        duplicates: the ids for which a copy that is already waiting will do.
+        """
+        numbers = sorted({copy.source for copy in copies})
+        deletion = self._dialect.deletion(self._outbox, numbers)
+        try:
+            # Two servers may share a database. The second one deletes fewer rows, and rolls back its copies.
+            deleted = await connection.script("START TRANSACTION", *self._insertions(copies), deletion)
+            skipped = await self._skipped(connection, copies, duplicates) if deleted == len(numbers) else None
+            await connection.script("COMMIT" if skipped == [] else "ROLLBACK")
+        except BaseException:
+            connection.close()  # rolls back the open transaction
+            raise
+        return skipped
+
+    async def _with_distinct_ids(
+        self, connection: Connection, copies: Sequence[_Copy], ids: Collection[str]
+    ) -> list[_Copy]:
+        """Gives a new id to each event that shares one of `ids` with an earlier, different event."""
+        columns = "SELECT n, id, topic, e.key, data FROM"
+        waiting = await connection.rows(f"{columns} {self._delivery} AS e WHERE id IN %s", (tuple(ids),))
+        published = await connection.rows(
+            f"{columns} {self._outbox} AS e WHERE id IN %s AND n IN %s ORDER BY n",
+            (tuple(ids), tuple(copy.source for copy in copies)),
+        )
+        first = {id_: (topic, key, data) for _, id_, topic, key, data in waiting}
+        new_ids = {}
+        for n, id_, topic, key, data in published:
+            if first.setdefault(id_, (topic, key, data)) != (topic, key, data):
+                new_ids[n] = str(uuid.uuid4())
+                report_reused_id(topic, key)
+        return [
+            copy._replace(id=new_ids[copy.source], has_new_id=True) if copy.source in new_ids else copy
+            for copy in copies
+        ]
 
     async def _plan(
         self, connection: Connection, numbers: Sequence[int], listeners: Mapping[str, Collection[str]]
@@ -230,29 +269,34 @@ class SqlOutbox:
         for listener, its_copies in copies_for.items():
             changes = " ".join(f"WHEN {copy.source} THEN {copy.n}" for copy in its_copies if copy.n != copy.source)
             number = f"CASE n {changes} ELSE n END" if changes else "n"
+            ids = " ".join(f"WHEN {copy.source} THEN '{copy.id}'" for copy in its_copies if copy.has_new_id)
+            id_ = f"CASE n {ids} ELSE id END" if ids else "id"
             insert = (
                 f"INSERT INTO {self._delivery}(listener, n, id, topic, {dialect.key}, data, at)"
-                f" SELECT {dialect.literal(listener)}, {number}, id, topic, o.key, data, {_LEAVES}"
+                f" SELECT {dialect.literal(listener)}, {number}, {id_}, topic, o.key, data, {_LEAVES}"
                 f" FROM {self._outbox} AS o WHERE n IN ({', '.join(str(copy.source) for copy in its_copies)})"
                 f" {dialect.or_keep.format('listener')}"
             )
             statements.append(dialect.in_utc(insert))
         return statements
 
-    async def _all_exist(self, connection: Connection, copies: Sequence[_Copy]) -> bool:
-        """Whether every copy was made. An insert also skips a copy whose number another server has just taken."""
+    async def _skipped(
+        self, connection: Connection, copies: Sequence[_Copy], duplicates: Collection[str]
+    ) -> list[_Copy]:
+        """The copies that were not made. An insert also skips a copy whose number another server has just taken."""
+        skipped = []
         for listener in sorted({copy.listener for copy in copies}):
-            missing = [copy for copy in copies if copy.listener == listener]
-            # The primary key is cheaper. Only an event that already waited under its id has another number.
-            for column in ("n", "id"):
-                if missing:
-                    find = self._sized(f"SELECT id FROM {self._delivery} WHERE listener = %s AND {column} IN %s")
-                    rows = await connection.rows(find, (listener, tuple(getattr(copy, column) for copy in missing)))
-                    found = {id_ for (id_,) in rows}
-                    missing = [copy for copy in missing if copy.id not in found]
-            if missing:
-                return False
-        return True
+            its_copies = [copy for copy in copies if copy.listener == listener]
+            find = f"SELECT n, id FROM {self._delivery} WHERE listener = %s AND"
+            rows = await connection.rows(self._sized(f"{find} n IN %s"), (listener, tuple(c.n for c in its_copies)))
+            made = set(map(tuple, rows))
+            missing = [copy for copy in its_copies if (copy.n, copy.id) not in made]
+            if missing and duplicates:
+                rows = await connection.rows(self._sized(f"{find} id IN %s"), (listener, tuple(duplicates)))
+                waiting = {id_ for _, id_ in rows}
+                missing = [copy for copy in missing if copy.id not in waiting]
+            skipped += missing
+        return skipped
 
     async def waiting(self, listener: str, after: int, busy: Collection[str], at_most: int) -> Sequence[Waiting]:
         """Returns a subscriber's first events, except those with busy keys."""

@@ -16,7 +16,7 @@ import apsw
 from outlast.coordinator.reading.references import MARK
 
 from ..events.event import DATA_LIMIT_BYTES, KEY_LIMIT
-from ..events.outbox import ABOUT_LIMIT, Census, Count, Left, Waiting
+from ..events.outbox import ABOUT_LIMIT, Census, Count, Left, Waiting, report_reused_id
 from .schema import OUTBOX
 
 _NOW: Final = "((julianday('now') - 2440587.5) * 86400.0)"
@@ -136,10 +136,17 @@ class SqliteOutbox:
             SELECT listener, id, topic, key, data, {_LEAVES} FROM {OUTBOX}
             JOIN (SELECT value ->> 0 AS heard, value ->> 1 AS listener FROM json_each(:heard)) ON heard = +topic
             WHERE {_MOVED} ORDER BY n, {OUTBOX}.rowid ON CONFLICT(id, listener) DO NOTHING RETURNING n"""
+        replace_ids = f"""
+            UPDATE {OUTBOX} SET id = lower(hex(randomblob(16))) WHERE {_MOVED} AND EXISTS (
+              SELECT 1 FROM outlast_delivery AS d WHERE d.id = {OUTBOX}.id
+              AND (d.topic, d.key, d.data) != ({OUTBOX}.topic, {OUTBOX}.key, {OUTBOX}.data))
+            RETURNING topic, key"""
 
         def move(db: apsw.Connection) -> list[int]:
             with db:
-                told["now"] = db.execute(f"SELECT {_NOW}").get  # both statements must select the same events
+                told["now"] = db.execute(f"SELECT {_NOW}").get  # all statements must select the same events
+                for topic, key in db.execute(replace_ids, told).fetchall():
+                    report_reused_id(str(topic), str(key))
                 copies = [int(n) for (n,) in db.execute(copy, told)]
                 db.execute(f"DELETE FROM {OUTBOX} WHERE {_MOVED}", told)
             return copies

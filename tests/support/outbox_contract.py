@@ -363,6 +363,24 @@ class OutboxContract:
         assert len(await waiting(outbox)) == 3
         assert counted(await outbox.census()) == ({}, {"stock": 3})
 
+    @pytest.mark.parametrize("together", [False, True])
+    async def test_different_events_with_one_id_all_arrive(self, bench, outbox, caplog, together):
+        if together and self.database == "SQLite":
+            together = False  # its outbox rejects the second insert
+        first = "00000000-0000-4000-8000-000000000007"
+        events = [("placed", "7", 0), ("placed", "7", 1), ("paid", "7", 0), ("placed", "8", 0)]
+        for topic, key, number in [*events, events[0]]:
+            values = f"""('{first}', '{topic}', '{key}', '{{"number": {number}}}')"""
+            await bench.sql(f"INSERT INTO outlast_outbox(id, topic, {self.key}, data) VALUES {values}")
+            if not together:
+                await moved(outbox, placed=["stock", "mail"], paid=["stock", "mail"])
+        await bench.sql(self.insert(key="'9'"))
+        await moved(outbox, placed=["stock", "mail"], paid=["stock", "mail"])
+        assert await heard(outbox) == await heard(outbox, "mail") == [*events, ("placed", "9", 0)]
+        ids = [each.id for each in await waiting(outbox)]
+        assert (ids[0], len(set(ids))) == (first, 5)
+        assert caplog.text.count("has the id of a different event") == 3
+
     @pytest.mark.parametrize("wrong", ["", "order-1700", "7" * 37, "ü" * 32])
     async def test_the_id_of_an_event_is_a_uuid(self, bench, outbox, wrong):
         """It is part of the key under which the cluster knows the event, and of no other."""

@@ -74,6 +74,33 @@ def test_a_handler_that_expects_the_key_by_name_is_told_how_to_get_it():
         operations.run(None, json_plain(payload_of("placed", "1700", "{}")))
 
 
+def test_an_optional_event_key_is_passed_if_the_event_has_one():
+    def ship(branch, order: EventKey | None = None):
+        return order
+
+    operations = Operations()
+    operations.on("placed")(ship)
+    assert operations.run(None, json_plain(payload_of("placed", "1700", "{}"))) == "1700"
+    assert operations.run(None, b'{"op": "placed", "data": {}}') is None
+
+
+def test_a_handler_that_expects_all_data_in_one_argument_is_told_how_fields_are_passed():
+    def whole(branch, data: dict): ...
+    def spread(branch, **data: object): ...
+
+    operations = Operations()
+    operations.on("placed")(whole)
+    with pytest.raises(Refuse, match="needs data; a handler receives each field of the data as its own argument"):
+        operations.run(None, json_plain(payload_of("placed", "1700", '{"sku": "tea"}')))
+    with pytest.raises(TypeError, match=r"\*\*data is not supported"):
+        operations.on("paid")(spread)
+
+
+def test_a_topic_can_be_a_member_of_a_string_enum():
+    topics = Enum("topics", {"PLACED": "order.placed"}, type=str)
+    assert f"{published(topics.PLACED, '7', {}, 0).topic}" == "order.placed"
+
+
 def test_an_operation_cannot_ask_for_an_events_key():
     with pytest.raises(TypeError, match="only an event handler"):
         Operations().operation("pack")(pack)

@@ -124,6 +124,40 @@ def test_a_topic_that_only_the_new_name_of_a_subscriber_has_is_reported(caplog: 
     play(main)
 
 
+def test_an_event_with_the_id_of_a_delivered_one_raises_an_alarm(caplog: pytest.LogCaptureFixture) -> None:
+    async def main(world: World) -> None:
+        outbox = world.orders.outbox
+        await world.services("one")
+        await world.register("one", "stock", "placed", "paid")
+        number = outbox.publish("placed", key="7")
+        await world.delivered(number)
+        outbox.outbox[number] = Row("paid", "7", time.time())  # the number determines the id
+        await eventually(lambda: said(caplog, "has delivered a different event with the same id"), within_s=30)
+        outbox.delivery[next(outbox.numbers), "stock"] = outbox.delivery.pop((number, "stock"))
+        await world.delivered(1, 2)
+
+    play(main)
+
+
+def test_a_renamed_publisher_says_how_to_finish_its_deliveries(caplog: pytest.LogCaptureFixture) -> None:
+    async def main(world: World) -> None:
+        await world.services("one")
+        await world.register("one", "stock", "placed")
+        world.stock.refuses = lambda: True
+        for _ in range(2):
+            world.orders.outbox.publish(key="7")
+        await asyncio.sleep(5)
+        await world.stop("orders")
+        await world.register("one", "orders.too", name="sales")
+        await world.serve("orders.too", world.orders, name="sales", coordinators=(world.url("one"),))
+        world.stock.refuses = lambda: False
+        await eventually(lambda: said(caplog, "outlast participants move orders URL"), within_s=180)
+        await world.register("one", "orders.too", name="orders")
+        await world.delivered(1, 2)
+
+    play(main)
+
+
 def test_a_new_listener_gets_the_events_of_a_key_in_order() -> None:
     """Somebody else listens to the topic of the second one already."""
 
