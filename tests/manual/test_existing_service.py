@@ -25,7 +25,8 @@ from outlast.coordinator.protocol.messages import (
     Stamp,
     Undo,
 )
-from outlast.coordinator.wire import answer_from_wire, call_of, request_to_wire
+from outlast.coordinator.reading.json_text import json_plain
+from outlast.coordinator.wire import JSON_TYPE, answer_from_wire, call_of, request_to_wire
 from tests import ROOT
 from tests.support.nodes import running
 from tests.support.payments import DAY_S, Payments
@@ -142,12 +143,15 @@ class Strict(World):
             await self.kill("authorizing.py")
         await self.start("authorizing.py", self.port)
 
-    async def ask(self, call, number=1, **more):
+    async def send(self, call, number=1, **more):
         more = {"payload": ORDER} | more if call in (Do, Prepare) else more
         message = call(gid=f"shop-1-{number}", branch="money", **more)
-        body = request_to_wire(message, Stamp(epoch=1))
-        async with self.session.post(f"http://127.0.0.1:{self.port}/{call_of(message)}", json=body) as response:
-            return answer_from_wire(message, response.status, await response.json())
+        url, body = f"http://127.0.0.1:{self.port}/{call_of(message)}", request_to_wire(message, Stamp(epoch=1))
+        async with self.session.post(url, data=json_plain(body), headers={"Content-Type": JSON_TYPE}) as response:
+            return message, response.status, await response.json()
+
+    async def ask(self, *words, **more):
+        return answer_from_wire(*await self.send(*words, **more))
 
     async def told(self, *words, **more):
         """The answer, once there is one."""
@@ -250,3 +254,54 @@ async def test_an_amount_is_authorized_and_captured_or_voided(strict):
     assert (await strict.ask(Commit, 5)).reason == "not_captured: ch4 is expired"
     strict.service.charges[-1]["state"] = "captured"
     assert isinstance(await strict.ask(Commit, 5), Acked)
+
+
+# ------------------------------------------------------------ responses that only look like a success
+
+
+async def test_an_unexpected_response_does_not_count_as_a_charge(strict):
+    charge = {"id": "ch9", "state": "captured"}
+    responses = [(301, "/elsewhere"), (202, charge), (200, charge | {"state": "pending"}), (200, []), (200, {})]
+    for number, response in enumerate(responses, 1):
+        strict.service.canned = {"POST /charges": response, "GET /elsewhere": (200, charge)}
+        assert isinstance(await strict.ask(Do, number), Pending), response
+    strict.service.canned = {"GET /charges": (302, "/elsewhere"), "GET /elsewhere": (200, [charge])}
+    assert isinstance(await strict.ask(Do, 1), Pending)
+    strict.service.canned = {}
+    assert isinstance(await strict.told(Do, 1), Done)
+    assert strict.service.shown() == [("ch1", 450, "captured")]
+
+
+@pytest.mark.parametrize(
+    ("begin", "end", "route", "left"),
+    [
+        (Do, Undo, "DELETE /charges/ch1", "refunded"),
+        (Prepare, Abort, "DELETE /charges/ch1", "voided"),
+        (Prepare, Commit, "POST /charges/ch1/capture", "captured"),
+    ],
+    ids=["refund", "void", "capture"],
+)
+async def test_a_refund_void_or_capture_is_retried_until_it_has_taken_effect(strict, begin, end, route, left):
+    assert isinstance(await strict.told(begin), Done | Prepared)
+    for response in [(302, "/login"), (202, {}), (200, {"state": "pending"}), (409, {"error": "locked"})]:
+        strict.service.canned = {route: response, "GET /login": (200, "Sign in"), "DELETE /login": (200, "Sign in")}
+        _, status, _ = await strict.send(end)
+        assert status == 503, response
+    strict.service.canned = {}
+    assert isinstance(await strict.told(end), Acked)
+    assert strict.service.shown() == [("ch1", 450, left)]
+
+
+@pytest.mark.parametrize(("state", "answer"), [("captured", Done), ("failed", Refused)])
+async def test_a_pending_charge_decides_a_pivot_only_when_it_has_settled(strict, state, answer):
+    strict.service.faults = ["pending"]
+    for _ in range(2):
+        assert isinstance(await strict.ask(Do, kind="pivot"), Pending)
+    assert (await strict.ask(Halt)).reason == "operation_failed"  # not `unsettled`, which would end after a while
+    strict.service.charges[0]["state"] = state
+    assert isinstance(await strict.told(Halt), answer)
+
+
+async def test_a_long_decimal_reaches_the_service_unrounded(strict):
+    assert isinstance(await strict.told(Do, payload=b'{"cents":450,"rate":0.123456789012345678}'), Done)
+    assert '"rate":0.123456789012345678' in strict.service.bodies[0]

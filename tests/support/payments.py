@@ -8,6 +8,7 @@ import asyncio
 from typing import Any
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 DAY_S = 24 * 3600.0
 
@@ -22,10 +23,14 @@ class Payments:
         self.slow = asyncio.Event()
         """Set: a charge that was `slow` is charged now."""
         self.under_way: set[str] = set()
+        self.canned: dict[str, tuple[int, Any]] = {}
+        """Fixed responses by request, such as "POST /charges": a status, and a JSON body or a redirect's location."""
+        self.bodies: list[str] = []
+        """The text of each request for a charge."""
         self._kept: dict[str, tuple[float, web.Response]] = {}
 
     async def start(self) -> web.AppRunner:
-        app = web.Application()
+        app = web.Application(middlewares=[self._intercept])
         app.add_routes(
             [
                 web.post("/charges", self._charge),
@@ -44,8 +49,18 @@ class Payments:
     def shown(self) -> list[tuple[str, int, str]]:
         return [(each["id"], each["cents"], each["state"]) for each in self.charges]
 
+    @web.middleware
+    async def _intercept(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if (canned := self.canned.get(f"{request.method} {request.path}")) is None:
+            return await handler(request)
+        status, value = canned
+        if 300 <= status < 400:
+            return web.Response(status=status, headers={"Location": value})
+        return web.json_response(value, status=status)
+
     async def _charge(self, request: web.Request) -> web.StreamResponse:
         key, order = request.headers["Idempotency-Key"], await request.json()
+        self.bodies.append(await request.text())
         if len(key) > 40:
             return web.json_response({"error": "the key is too long"}, status=400)
         at, kept = self._kept.get(key, (-DAY_S, None))
@@ -63,8 +78,9 @@ class Payments:
             answer = web.json_response({"error": "declined"}, status=402)
         else:
             state = "captured" if order.get("capture", True) else "authorized"
+            state, status = ("pending", 202) if fault == "pending" else (state, 200)
             self.charges.append({"id": f"ch{len(self.charges) + 1}", "state": state, **order})
-            answer = web.json_response(self.charges[-1])
+            answer = web.json_response(self.charges[-1], status=status)
         self._kept[key] = self.now_s, answer
         self.under_way.discard(key)
         if fault == "lost" and request.transport is not None:

@@ -2,8 +2,7 @@
 
 from typing import Any
 
-import aiohttp
-from charging import PAYMENTS, Charging
+from charging import Charging, call, state_of
 
 from outlast import Refuse
 from outlast.participants.manager import BranchId
@@ -12,19 +11,17 @@ from outlast.participants.server import run
 
 
 class Authorizing(Charging):
+    success_states = ("authorized", "captured")
+
     async def prepare(self, branch: BranchId, payload: Any) -> Held:
         return Held(result=await self.do(branch, {**payload, "capture": False}))
 
     async def commit(self, branch: BranchId, payload: Any, done: Any) -> None:
-        async with aiohttp.ClientSession(PAYMENTS) as session:
-            async with session.post(f"/charges/{done['id']}/capture") as answer:
-                if answer.status != 409:
-                    answer.raise_for_status()
-                    return
         # 409: an earlier call has already captured the charge, or the authorization has expired or was voided.
-        charge = await self.find_done(branch, payload)
-        if charge["state"] != "captured":
-            raise Refuse(f"not_captured: {charge['id']} is {charge['state']}")  # Outlast shows this, and retries
+        await call("POST", f"/charges/{done['id']}/capture", (200, 204, 409))
+        state = await state_of(branch, done["id"])
+        if state != "captured":
+            raise Refuse(f"not_captured: {done['id']} is {state or 'missing'}")  # Outlast shows this, and retries
 
     async def abort(self, branch: BranchId, payload: Any, done: Any) -> None:
         await self.undo(branch, payload, done)

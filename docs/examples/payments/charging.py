@@ -6,33 +6,59 @@ from uuid import NAMESPACE_URL, uuid5
 import aiohttp
 
 from outlast import Refuse
+from outlast.coordinator.reading.json_text import json_plain, json_value
 from outlast.participants.manager import BranchId
 from outlast.participants.per_branch import PerBranchManager
 from outlast.participants.server import run
 
 PAYMENTS = "http://127.0.0.1:7301"
+NOT_CHARGED = ("failed", "refunded", "voided", "expired")
 
 
 class Charging(PerBranchManager):
+    success_states: tuple[str, ...] = ("captured",)
+
     async def do(self, branch: BranchId, payload: Any) -> Any:
         key = reference(branch)
-        async with aiohttp.ClientSession(PAYMENTS, headers={"Idempotency-Key": key}) as session:
-            async with session.post("/charges", json={**payload, "reference": key}) as answer:
-                if answer.status == 402:
-                    raise Refuse("declined")  # a definite failure: nothing was charged
-                answer.raise_for_status()  # after any other error the outcome is unknown, so Outlast retries
-                return await answer.json()
+        headers = {"Idempotency-Key": key, "Content-Type": "application/json"}
+        order = json_plain({**payload, "reference": key})  # unlike aiohttp's `json=`, does not round long numbers
+        status, body = await call("POST", "/charges", (200, 201, 402), data=order, headers=headers)
+        if status == 402:
+            raise Refuse("declined")  # a definite failure: nothing was charged
+        charge = json_value(body)
+        expect(charge["state"], self.success_states)
+        return charge
 
     async def find_done(self, branch: BranchId, payload: Any) -> Any:
-        async with aiohttp.ClientSession(PAYMENTS, raise_for_status=True) as session:
-            async with session.get("/charges", params={"reference": reference(branch)}) as answer:
-                return next(iter(await answer.json()), None)
+        for charge in await search(branch):
+            if charge["state"] not in NOT_CHARGED:
+                expect(charge["state"], self.success_states)  # a pending charge may still succeed or fail
+                return charge
+        return None
 
     async def undo(self, branch: BranchId, payload: Any, done: Any) -> None:
-        async with aiohttp.ClientSession(PAYMENTS) as session:
-            async with session.delete(f"/charges/{done['id']}") as answer:
-                if answer.status != 409:  # 409: an earlier call has already refunded the charge
-                    answer.raise_for_status()
+        await call("DELETE", f"/charges/{done['id']}", (200, 204, 409))  # 409: perhaps it is already refunded
+        expect(await state_of(branch, done["id"]), NOT_CHARGED)
+
+
+async def call(method: str, path: str, statuses: tuple[int, ...], **options: Any) -> tuple[int, bytes]:
+    async with aiohttp.request(method, PAYMENTS + path, allow_redirects=False, **options) as response:
+        expect(response.status, statuses)
+        return response.status, await response.read()
+
+
+def expect(value: object, expected: tuple[object, ...]) -> None:
+    if value not in expected:  # the outcome is unknown, so Outlast retries
+        raise RuntimeError(f"the payment service responded with {value!r}, not one of {expected}")
+
+
+async def search(branch: BranchId) -> Any:
+    _, body = await call("GET", "/charges", (200,), params={"reference": reference(branch)})
+    return json_value(body)
+
+
+async def state_of(branch: BranchId, charge_id: str) -> str | None:
+    return next((charge["state"] for charge in await search(branch) if charge["id"] == charge_id), None)
 
 
 def reference(branch: BranchId) -> str:
