@@ -8,6 +8,7 @@ from decimal import Decimal
 
 import pymongo
 import pytest
+import redis
 
 from outlast.cluster.conformance.model import SAGAS
 from outlast.cluster.conformance.player import Player
@@ -15,12 +16,13 @@ from outlast.cluster.conformance.rules import Rule
 from outlast.cluster.conformance.target import Target
 from outlast.cluster.http_client import Caller
 from outlast.cluster.local.ports import HOST
-from outlast.participants.manager import BranchId
+from outlast.coordinator.protocol.messages import Do, Done, Halt, Pending, Refused, Stamp
+from outlast.participants.manager import BranchId, Envelope
 from outlast.participants.operations import Refuse
 from outlast.participants.server import start
 from tests import ROOT
 from tests.support.store_servers import RedisServer, Server
-from tests.support.waiting import wait_until
+from tests.support.waiting import eventually, wait_until
 
 from .serving import unchecked_rules
 
@@ -121,9 +123,92 @@ async def test_repeated_and_delayed_calls_have_no_second_effect(store, new_manag
             await manager.undo(branch, ONE, None)
             with pytest.raises(Refuse, match="undone"):
                 await manager.do(branch, ONE)
-        for payload in (None, {"sku": "tea"}, {"sku": "tea", "quantity": -1}, {"sku": "tea", "quantity": "1"}):
+    assert store.available() == 1000
+
+
+async def test_an_invalid_payload_is_refused_and_needs_no_compensation(store, new_manager):
+    branch, too_many = BranchId("direct-1-3", "stock"), {"redis": 2**53, "mongodb": 2**63}[store.name]
+    quantities = [ONE | {"quantity": quantity} for quantity in (-1, 0, "1", 1.0, True, too_many)]
+    async with opened(new_manager()) as manager:
+        for payload in (None, {"sku": "tea"}, ONE | {"sku": "\ud83d"}, *quantities):
             with pytest.raises(Refuse, match="bad_payload"):
-                await manager.do(BranchId("direct-1-3", "stock"), payload)
+                await manager.do(branch, payload)
+            assert await manager.find_done(branch, payload) is None
+    assert store.available() == 1000
+
+
+async def test_a_large_stock_is_not_rounded(store, new_manager):
+    branch, left = BranchId("direct-1-4", "stock"), {"available": 2**60 + 1}
+    store.fill(2**60 + 2)
+    async with opened(new_manager()) as manager:
+        assert [await call(branch, ONE) for call in (manager.do, manager.do, manager.find_done)] == [left] * 3
+
+
+@pytest.mark.parametrize(("took_effect", "answer"), [(False, Refused), (True, Done)])
+async def test_an_interrupted_pivot_is_looked_up_and_not_run_again(store, new_manager, took_effect, answer):
+    branch = {"gid": f"halted-1-{1 + took_effect}", "branch": "stock"}
+
+    async def send(message):
+        (response,) = await manager.handle([Envelope(message, Stamp(epoch=1))])
+        return response
+
+    async def interrupted(*arguments):
+        del manager.do
+        if took_effect:
+            await manager.do(*arguments)
+        raise ConnectionError("the store is down")
+
+    async with opened(new_manager()) as manager:
+        manager.do = interrupted
+        assert isinstance(await send(Do(**branch, payload=PAYLOAD.encode(), kind="pivot")), Pending)
+        assert isinstance(await send(Halt(**branch)), answer)
+    assert store.available() == 1000 - took_effect
+
+
+@pytest.mark.parametrize("store", [Redis], indirect=True, ids=["redis"])
+async def test_redis_rejects_a_script_that_arrives_after_find_done(store, new_manager):
+    branch = BranchId("direct-1-5", "stock")
+
+    async def delayed(*arguments):
+        del manager.redis.eval
+        assert await manager.find_done(branch, ONE) is None
+        return await manager.redis.eval(*arguments)
+
+    async with opened(new_manager()) as manager:
+        manager.redis.eval = delayed
+        with pytest.raises(redis.ResponseError, match="a later attempt has begun"):
+            await manager.do(branch, ONE)
+        assert store.available() == 1000
+        assert await manager.do(branch, ONE) == {"available": 999}
+
+
+@pytest.mark.parametrize("store", [MongoDb], indirect=True, ids=["mongodb"])
+async def test_mongodb_find_done_waits_for_an_open_transaction(store, new_manager):
+    branch, admin = BranchId("direct-1-6", "stock"), store.client.admin
+    waiting = {"ns": "shop.steps", "command.findAndModify": "steps", "writeConflicts": {"$gt": 0}}
+    done = {"_id": branch.idempotency_key, "state": "done", "result": {"available": 999}}
+    admin.command("setParameter", transactionLifetimeLimitSeconds=300)  # so that a slow machine cannot abort it
+    try:
+        async with opened(new_manager()) as manager:
+            await manager.find_done(BranchId("direct-1-6", "other"), ONE)  # creates the collection
+            async with manager.client.start_session() as session, await session.start_transaction():
+                await manager.steps.insert_one(done, session=session)
+                found = asyncio.ensure_future(manager.find_done(branch, ONE))
+                await eventually(
+                    lambda: found.done() or admin.command("currentOp", **waiting)["inprog"], "find_done has begun"
+                )
+            assert await found == {"available": 999}
+    finally:
+        admin.command("setParameter", transactionLifetimeLimitSeconds=5)
+
+
+async def test_a_step_can_run_after_find_done_has_found_nothing(store, new_manager):
+    branch = BranchId("direct-1-7", "stock")
+    async with opened(new_manager()) as manager:
+        assert await manager.find_done(branch, ONE) is None
+        assert await manager.do(branch, ONE) == await manager.find_done(branch, ONE) == {"available": 999}
+        await manager.undo(branch, ONE, None)
+        assert await manager.find_done(branch, ONE) is None
     assert store.available() == 1000
 
 
