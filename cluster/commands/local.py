@@ -275,12 +275,14 @@ def status(arguments: argparse.Namespace) -> int:
 async def _remote_status(arguments: argparse.Namespace, caller: Caller) -> int:
     """Show one node's view of the cluster, since the other nodes' addresses may not be reachable from here.
 
-    Waits until that node is ready, which means that it knows the leader and is up to date.
+    Waits until a node is ready, which means that it knows the leader and is up to date.
     """
     until_s = time.monotonic() + arguments.wait
     while True:
         answer = await caller.anywhere("GET", "/v1/cluster", within_s=max(arguments.wait, _LOOK_S))
         says = checked(answer, NODE, "the description of a cluster")
+        if not says["ready"]:
+            says = await _ready_view(caller) or says
         if says["ready"] or time.monotonic() > until_s:
             break
         await asyncio.sleep(_LOOK_S)
@@ -298,6 +300,16 @@ async def _remote_status(arguments: argparse.Namespace, caller: Caller) -> int:
         _print_table(lines, (10, 32))
         _show_summary(says)
     return OK if says["ready"] else complain(f"{says['node']} is not ready yet; try again in a second", FAILED)
+
+
+async def _ready_view(caller: Caller) -> dict[str, Any] | None:
+    """The view of any ready node among the given ones. A node that waits to rejoin knows of no leader."""
+    for url in caller.urls:
+        with contextlib.suppress(Unreachable, Refusal):
+            answer = await caller.once("GET", f"{url}/v1/cluster", within_s=1.0)
+            if (says := checked(answer, NODE, "the description of a cluster"))["ready"]:
+                return says
+    return None
 
 
 async def _add_behind(says: dict[str, Any], caller: Caller) -> None:
