@@ -125,6 +125,7 @@ NODE: Final[Shape] = {  # older versions omit the optional fields (docs/OPERATIO
     "role": printable,
     "leader": _word,
     "level?": _count,
+    "epoch?": lambda value: value is None or _count(value),
     "ready": _flag,
     "nodes": [
         {
@@ -153,6 +154,7 @@ PARTICIPANTS: Final[Shape] = {
             "failing?": _count,
             "trouble": note,
             "down_since?": _word,
+            "database_changed_at?": _word,
             "topics?": [printable],
         }
     ]

@@ -170,6 +170,16 @@ class TellsWhatItKnows(Protocol):
 
 
 @runtime_checkable
+class IdentifiesDatabase(Protocol):
+    """Optional interface of a resource manager: lets the cluster notice that it has switched to another database."""
+
+    @property
+    def database_identity(self) -> str | None:
+        """A description that tells databases apart, and stays the same after a restart or a failover."""
+        ...
+
+
+@runtime_checkable
 class DoesSteps(Protocol):
     """Optional interface of a resource manager whose `handle` also accepts saga steps.
 

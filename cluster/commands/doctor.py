@@ -11,7 +11,7 @@ from outlast.coordinator.config import ConfigError
 from outlast.coordinator.protocol.messages import Gid
 from outlast.coordinator.reading.files import Unusable, dsn_in, path_of, unwrapped
 
-from ..doctor import cluster, mariadb, participants, postgres, sagas
+from ..doctor import cluster, mariadb, mix_ups, participants, postgres, sagas
 from ..doctor.findings import Finding, Report, Status, Unseen, date, lasting
 from ..http_client import Caller
 from ..local.layout import read_running
@@ -98,8 +98,10 @@ async def _examine(arguments: argparse.Namespace) -> Report:
             cluster.look(caller), asyncio.gather(*(kind.look(where, dsn) for kind, where, dsn in servers))
         )
         served = await participants.look(
-            facts.participants or (), token=participant_token, ca=participant_ca, own_tokens=own
+            facts.participants or (), token=participant_token, ca=participant_ca, own_tokens=own, cluster=facts.name
         )
+        if any(mix_ups.is_ahead(each, facts.epoch) for each in served):
+            facts = await cluster.look(caller)  # an election may have happened in between
         looked = [(kind, found) for (kind, _, _), found in zip(servers, databases, strict=True)]
         gids = [gid for kind, found in looked for gid in kind.gids(found)]
         gids += [str(row["gid"]) for each in served for row in each.branches or ()]
@@ -115,6 +117,7 @@ async def _examine(arguments: argparse.Namespace) -> Report:
     told = len(report.findings)
     for server in served:
         participants.judge(server, report, cluster=facts.name, known=known, limit_s=limit_s)
+        report.findings += mix_ups.higher_epoch(server, facts.epoch)
     # A database reports more about a branch than its participant does.
     branches = {_branch(each) for each in report.findings[:told]} - {None}
     report.findings[told:] = [each for each in report.findings[told:] if _branch(each) not in branches]

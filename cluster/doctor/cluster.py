@@ -14,7 +14,7 @@ from outlast.coordinator.protocol.causes import cause_in
 from ..http_client import ApiResponse, Caller, Unreachable
 from ..local.moved_participant import rename_warning
 from ..response_checks import NODE, PAGE, PARTICIPANTS, TRANSACTION, Shape, awaited, fits
-from . import expiry
+from . import expiry, mix_ups
 from .capacity import judge_capacity
 from .causes import database_finding
 from .findings import (
@@ -72,6 +72,13 @@ class ClusterFacts:
     def name(self) -> str | None:
         """The cluster's name."""
         return next((str(node.says["cluster"]) for node in self.nodes if node.says is not None), None)
+
+    @property
+    def epoch(self) -> int | None:
+        """The highest epoch that a ready node reports. None during a restore, which is about to raise it."""
+        views = [node.says for node in self.nodes if node.says]
+        ready = [says for says in views if says["ready"] and not says.get("reconciling")]
+        return max((int(says["epoch"]) for says in ready if says.get("epoch")), default=None)
 
     @property
     def has_sagas(self) -> bool:
@@ -244,6 +251,7 @@ def judge(facts: ClusterFacts, report: Report, *, limit_s: float) -> None:
         report.unseen.append(Unseen(where="transactions and participants", why=facts.trouble or "no leader"))
     report.findings += _nodes(facts)
     report.findings += _participants(facts, limit_s)
+    report.findings += mix_ups.changed_databases(facts.participants or (), facts.now)
     for txn in facts.unfinished or ():
         flight = in_flight(txn, facts.now)
         report.in_flight.append(flight)

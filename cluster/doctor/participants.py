@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, cast
@@ -36,6 +36,7 @@ class ParticipantFacts:
     alarms: the number of alarms in its log and the latest one, or None if it reports none.
     coordinators: whether it can reach the nodes at each of its configured URLs. Older versions do not report this.
     cause: why it cannot use its database, if it said so.
+    epoch: the highest epoch that it has heard from a cluster with this name, or 0 if that is unknown.
     """
 
     name: str
@@ -47,6 +48,7 @@ class ParticipantFacts:
     alarms: dict[str, Any] | None = None
     coordinators: Sequence[dict[str, Any]] = ()
     cause: Cause | None = None
+    epoch: int = 0
     trouble: str | None = None
     silent: bool = False
     now: float = field(default_factory=time.time)
@@ -58,6 +60,7 @@ async def look(
     token: str | None,
     ca: Path | None,
     own_tokens: Mapping[str, str] | None = None,
+    cluster: str | None = None,
 ) -> list[ParticipantFacts]:
     """Query all registered participants concurrently. Those in `own_tokens` are sent that token instead of `token`."""
     async with AsyncExitStack() as stack:
@@ -68,10 +71,10 @@ async def look(
             if (sent := (own_tokens or {}).get(name, token)) not in callers:
                 callers[sent] = await stack.enter_async_context(Caller(token=sent, ca=ca))
             asked.append((callers[sent], name, str(each["url"])))
-        return list(await asyncio.gather(*(_look(*each) for each in asked)))
+        return list(await asyncio.gather(*(_look(*each, cluster) for each in asked)))
 
 
-async def _look(caller: Caller, name: str, url: str) -> ParticipantFacts:
+async def _look(caller: Caller, name: str, url: str, cluster: str | None) -> ParticipantFacts:
     facts = ParticipantFacts(name=name, url=url)
     try:
         answer: ApiResponse = await caller.once("GET", f"{url}/branches", within_s=_PATIENCE_S)
@@ -101,6 +104,10 @@ async def _look(caller: Caller, name: str, url: str) -> ParticipantFacts:
         facts.alarms = health["alarms"]
     if fits(health, {"coordinators": [_COORDINATOR]}):
         facts.coordinators = health["coordinators"]
+    if cluster is not None:
+        with suppress(Unreachable):  # the participant has already answered the queries that matter most
+            known = (await caller.once("GET", f"{url}/branches?gid={cluster}-1-1", within_s=_PATIENCE_S)).body
+            facts.epoch = (whole(known.get("epoch")) or 0) if isinstance(known, dict) else 0
     return facts
 
 

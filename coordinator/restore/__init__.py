@@ -7,6 +7,7 @@
     reconcile_sagas   the same rules for sagas
     generation        keeps out the nodes and data of the cluster from before the restore
     reused_name       refuses transactions if the cluster has lost its data and was started without a restore
+    changed_database  raises an alarm if a participant switches to another database
 
 The backup itself is received by `coordinator.http.routes.backup` and applied by `coordinator.ledger.restored`.
 """

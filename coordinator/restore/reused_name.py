@@ -34,6 +34,7 @@ from ..ledger.lost_range import base_above, first_of
 from ..ledger.verdicts import Participant
 from ..protocol.messages import Gid
 from ..reading.json_text import whole
+from .changed_database import DatabaseChanges
 from .questions import NoAnswer, NoResponse, ParticipantQueries
 
 _log = logging.getLogger(__name__)
@@ -75,7 +76,7 @@ class _Check:
 
 
 class NameCheck:
-    """Checks each participant once in each epoch that this node leads. Use it only on the event loop's thread."""
+    """Checks each participant in each epoch that this node leads, and after each registration. Not thread-safe."""
 
     def __init__(
         self, config: NodeConfig, ledger: Ledger, leadership: OwnLeadership, questions: ParticipantQueries
@@ -87,6 +88,12 @@ class NameCheck:
         self._questions = questions
         self._checks: dict[str, _Check] = {}
         self._queries: set[asyncio.Task[None]] = set()
+        self.databases = DatabaseChanges()
+
+    def registered(self, name: str) -> None:
+        """Check a participant again before its next transaction, because it may have restarted on another database."""
+        if (check := self._checks.get(name)) is not None:
+            check.passed = False
 
     async def stop(self) -> None:
         """Cancel the queries in progress."""
@@ -174,6 +181,7 @@ class NameCheck:
             if not isinstance(error, NoResponse) and error.status not in _TEMPORARY:
                 check.passed, check.evidence, check.is_suspect = True, None, False
             return
+        self.databases.note(participant.name, check.epoch, body.get("database"))
         if evidence is not None:
             check.is_suspect = True
             try:

@@ -105,6 +105,7 @@ class MariaDbDatabase(PreparedDatabase):
     async def open(self) -> None:
         """Connects, checks the server, and creates missing tables. Raises `Misconfigured` or `Unavailable`."""
         await self.connections.open()
+        self.identity = self._address.database  # the servers have no identifier that survives a failover
         async with self.connections.borrow("could not check for replicas", Rank.LISTING) as session:
             self._inherited.update(await self._list(session))
             await self._replicas.look(session)

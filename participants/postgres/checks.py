@@ -118,6 +118,17 @@ async def check(connection: Any, settings: PreparedSettings, *, accept_unsafe: b
     return session
 
 
+async def identity_of(connection: Any) -> str:
+    """Describes the database. A physical standby gives the same text, but a restored dump does not."""
+    name, oid = await connection.fetchrow("SELECT datname, oid FROM pg_database WHERE datname = current_database()")
+    try:
+        system = await connection.fetchval("SELECT system_identifier FROM pg_control_system()")
+    except asyncpg.PostgresError as error:
+        _log.info("the server's identifier cannot be read: %s", error)  # some providers restrict the function
+        return f"{name} (oid {oid})"
+    return f"{name} (oid {oid} on system {system})"
+
+
 async def check_connection(connection: Any, session: Mapping[str, str], *, accept_unsafe: bool) -> None:
     """Checks that a connection leads directly to the server, with the settings of `session`. Raises `Misconfigured`.
 

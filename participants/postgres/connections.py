@@ -26,7 +26,7 @@ from ..prepared.connection import Locked
 from ..prepared.connection_queue import Rank
 from ..prepared.database import Misconfigured
 from ..prepared.settings import PreparedSettings
-from .checks import PLAIN_SESSION, check, check_connection, create_tables
+from .checks import PLAIN_SESSION, check, check_connection, create_tables, identity_of
 from .connection import PostgresConnection
 from .dial import Dialer, said
 from .dsn import address_of
@@ -58,6 +58,7 @@ class Connections:
         self._statements, self._accept_unsafe = statements, accept_unsafe
         self._session: dict[str, str] = {}
         """The settings of every session."""
+        self.identity: str | None = None
         for_work, for_records = Attempts(self._connect), Attempts(partial(self._connect, _FOR_RECORDS))
         self.workers = Pool(settings.work_connections, for_work.connect)
         self.finishers = Pool(settings.finish_connections, for_records.connect, given_up=self._end_later)
@@ -81,6 +82,7 @@ class Connections:
                 await create_tables(
                     PostgresConnection(connection), self._schema, "outlast_branches", "outlast_horizons"
                 )
+                self.identity = await identity_of(connection)
                 has_standbys = bool(await connection.fetchval("SHOW synchronous_standby_names"))
         except TimeoutError as error:
             text = "the startup checks timed out; if there are synchronous standbys, make sure that one is connected"

@@ -66,6 +66,7 @@ class PostgresDatabase(PreparedDatabase):
     async def open(self) -> None:
         """Connects, checks the server's settings, and creates missing tables. Raises `Misconfigured`, `Unavailable`."""
         self.shows_what_may_be_lost = await self.connections.open()
+        self.identity = self.connections.identity
 
     async def close(self) -> None:
         """Closes all connections."""

@@ -96,6 +96,9 @@ class PreparedDatabase(ABC):
     shows_what_may_be_lost: bool = False
     """Whether `horizons` may read data that is not durable yet. Set by `open`."""
 
+    identity: str | None = None
+    """See `IdentifiesDatabase`. Set by `open`."""
+
     _settles_lists: bool = False
     """Whether a listing of prepared branches must wait for `Connection.settled` even if no rows were read."""
 

@@ -194,6 +194,11 @@ class PreparedManager:
         self.database.call_off(branch)
 
     @property
+    def database_identity(self) -> str | None:
+        """See `IdentifiesDatabase`."""
+        return self.database.identity
+
+    @property
     def outbox(self) -> SqlOutbox:
         """The event tables."""
         return self.database.outbox

@@ -19,6 +19,7 @@ from ..events.relay import Relay
 from ..manager import (
     Blocker,
     DoesSteps,
+    IdentifiesDatabase,
     InDoubt,
     KnownStep,
     ResourceManager,
@@ -144,6 +145,8 @@ class Views:
                 if each.gid in wanted
             ]
             body = {"branches": branches, "known": False}
+        if isinstance(self._manager, IdentifiesDatabase) and self._manager.database_identity is not None:
+            body["database"] = self._manager.database_identity
         if isinstance(self._manager, TellsOfSteps):
             steps = await self._manager.known_steps(gids)
             branches += [_step(each, with_result=with_results) for each in steps.steps]

@@ -115,6 +115,11 @@ class SqliteManager:
         self._outbox = SqliteOutbox(lambda use: self._call(self._change, lambda store: store.use(use)))
 
     @property
+    def database_identity(self) -> str:
+        """The path of the file."""
+        return str(self._path)
+
+    @property
     def batch_limit(self) -> int:
         """The largest number of messages in one transaction."""
         return self._settings.batch_limit

@@ -13,6 +13,7 @@ from outlast.cluster.lab.servers.postgres import PostgresServer
 from outlast.cluster.lab.servers.server import server_folder
 from outlast.coordinator.protocol.messages import Acked, Done, Prepared, ReadOnly
 from outlast.participants.manager import Unavailable
+from outlast.participants.postgres.checks import identity_of
 from outlast.participants.postgres.names import transaction_name
 from tests.support.postgres_bench import UPDATE, bench_on
 from tests.support.prepared_contract import acked
@@ -206,6 +207,18 @@ async def test_checker_catches_steps_that_do_not_wait_for_the_standby(pair, monk
     monkeypatch.setattr(f"outlast.participants.postgres.{what}", instead)
     with pytest.raises(AssertionError):
         await no_step_is_done_that_no_standby_has(pair)
+
+
+async def test_a_standby_shares_the_identity_of_its_database_but_another_database_does_not(pair):
+    identities = []
+    for dsn in (pair.primary.dsn("test"), pair.standby.dsn("test"), pair.primary.dsn()):
+        connection = await asyncpg.connect(dsn)
+        identities.append(await identity_of(connection))
+        await connection.close()
+    assert identities[0] == identities[1] != identities[2]
+    async with bench_on(pair.primary.dsn("test")) as bench:
+        assert bench.manager.database_identity == identities[0]
+        assert " on system " in identities[0]
 
 
 async def test_an_epoch_read_at_startup_is_saved_again(pair):

@@ -1,8 +1,11 @@
 """A cluster that starts again without its data refuses transactions, instead of issuing the same gids again."""
 
 import asyncio
+import json
+import sys
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from subprocess import PIPE
 
 import pytest
 
@@ -98,6 +101,48 @@ async def test_a_participant_that_registers_late_is_refused_alone():
             await node.register("b", used)
             assert (await node.submit("b")).code == REUSED
             assert await commits(node, "b", key="first"), "a retry gets its transaction"
+
+
+class InDatabase(NullManager):
+    database_identity = "shop"
+
+
+async def diagnosis(node):
+    arguments = ["doctor", "--url", node.url, "--json"]
+    doctor = await asyncio.create_subprocess_exec(sys.executable, "-m", "outlast.cluster.cli", *arguments, stdout=PIPE)
+    output, _ = await doctor.communicate()
+    return [each["code"] for each in json.loads(output)["findings"]]
+
+
+async def test_a_participant_that_registers_with_another_database_raises_an_alarm(caplog):
+    manager = InDatabase()
+    async with served(manager) as url, cluster(a=url) as node:
+        assert await commits(node, "a")
+        await node.register("a", url)
+        assert await commits(node, "a")
+        assert "ALARM" not in caplog.text
+        assert "database_changed" not in await diagnosis(node)
+
+        manager.database_identity = "shop_staging"
+        await node.register("a", url)
+        assert await commits(node, "a")
+        assert "ALARM: participant a now uses the database 'shop_staging' instead of 'shop'" in caplog.text
+        assert "database_changed" in await diagnosis(node)
+
+        await node.call("DELETE", "/v1/participants/a")
+        manager.database_identity = "another_shop"
+        await node.register("a", url)
+        assert await commits(node, "a")
+        assert "database_changed_at" not in (await node.call("GET", "/v1/participants/a")).json
+
+
+async def test_the_doctor_reports_a_participant_that_has_heard_from_a_higher_epoch():
+    manager = NullManager()
+    async with served(manager) as url, cluster(a=url) as node:
+        assert await commits(node, "a")
+        assert "epoch_ahead" not in await diagnosis(node)
+        await manager.handle([Envelope(Abort(gid="test-9-1", branch="a"), Stamp(epoch=9))])
+        assert "epoch_ahead" in await diagnosis(node)
 
 
 async def test_a_cluster_without_transactions_does_not_presume_an_abort():

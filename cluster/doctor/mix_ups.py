@@ -1,0 +1,50 @@
+"""Reports signs that two environments have been mixed up: a changed database, or another cluster with this name."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final
+
+from .findings import Finding, Severity, seconds_of
+from .participants import ParticipantFacts
+
+_REPORTED_FOR_S: Final = 3600.0
+
+
+def changed_databases(registered: Iterable[Mapping[str, Any]], now: float) -> Iterator[Finding]:
+    """The findings about participants that have recently switched to another database."""
+    for each in registered:
+        since = seconds_of(each.get("database_changed_at"))
+        if since is not None and now - since <= _REPORTED_FOR_S:
+            yield Finding(
+                severity=Severity.WARNING,
+                code="database_changed",
+                where=f"participant {each['name']}",
+                what="it has switched to another database; an ALARM in the leader's log names both",
+                todo=(
+                    "unless you have moved its data, check its DSN, and whether another service has registered under "
+                    "its name (`outlast help TROUBLESHOOTING`); this finding clears after an hour"
+                ),
+                since=since,
+            )
+
+
+def is_ahead(facts: ParticipantFacts, epoch: int | None) -> bool:
+    """Whether the participant has heard from a higher epoch than the cluster's `epoch`."""
+    return epoch is not None and facts.epoch > epoch
+
+
+def higher_epoch(facts: ParticipantFacts, epoch: int | None) -> Iterator[Finding]:
+    """The finding about a participant that rejects this cluster's work. `epoch` must be newer than `facts`."""
+    if is_ahead(facts, epoch):
+        yield Finding(
+            severity=Severity.CRITICAL,
+            code="epoch_ahead",
+            where=f"participant {facts.name}",
+            what=(
+                f"it has heard from epoch {facts.epoch} of a cluster with this name, but this cluster is at epoch "
+                f"{epoch}, so the participant rejects new work"
+            ),
+            todo=(
+                "find the other cluster, and keep it away from this participant and its database; then raise this "
+                "cluster's epoch, or rename this cluster if it is the new one (`outlast help ERRORS`)"
+            ),
+        )
