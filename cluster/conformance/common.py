@@ -1,8 +1,12 @@
-"""The cases that apply to both protocols: the first run, clusters, keys, refusals, epochs, tokens and restarts."""
+"""The cases that apply to both protocols, such as the first run, clusters, refusals, epochs, tokens and restarts."""
 
 import asyncio
+import itertools
 import secrets
+import warnings
 from contextlib import suppress
+from dataclasses import replace
+from typing import Final
 
 from outlast.coordinator import wire
 from outlast.coordinator.protocol.messages import Gid, Pending, Prepared, Refused, StaleEpoch, Stamp
@@ -11,6 +15,9 @@ from ..http_client import Caller, Unreachable
 from .model import SAGAS, TWO_PHASE, Protocol
 from .player import BRANCH, Player
 from .rules import Broken, CannotCheck, Rule, Skipped, Unsupported
+
+LARGEST_BYTES: Final = {"prepare": 200_000, "do": 200_000, "undo": 400_000, "open_sagas": 7_000_000}
+"""The largest body of each request under a node's default limits. A test compares these sizes with the manual."""
 
 
 async def first_run(player: Player, protocol: Protocol) -> None:
@@ -90,6 +97,57 @@ async def refusal(player: Player, protocol: Protocol) -> None:
     await player.expect_change(Rule.REFUSALS, before, 0 * before)
 
 
+async def lock_conflict(player: Player, protocol: Protocol) -> None:
+    """Work may fail on the locks of a prepared branch. If the participant then refuses it, that refusal is final.
+
+    This is the only failure in the participant's database that the check can provoke. Many participants handle it in
+    other code than the refusal of `--refused`.
+    """
+    rule, target = Rule.REFUSALS, player.target
+    holder, branch = player.branch(), player.branch()
+    await player.start(rule, TWO_PHASE, holder)
+    working = asyncio.create_task(player.send(protocol.work, branch))
+    try:
+        # Work that is still waiting must have most of its timeout left when the locks are released.
+        await asyncio.wait({working}, timeout=min(target.conflict_s, target.timeout_s / 4))
+        await player.roll_back(rule, TWO_PHASE, holder)
+        response = await working
+    finally:
+        working.cancel()
+        await asyncio.gather(working, return_exceptions=True)  # only the first failure is reported
+    if response.word == "refused":
+        await player.expect(rule, "refused", protocol.work, branch)
+
+
+async def lost_response(player: Player, protocol: Protocol) -> None:
+    """Work is rolled back from its record, although a node that missed the response cannot acknowledge the work."""
+    rule = Rule.DECISIONS if protocol is TWO_PHASE else Rule.COMPENSATION
+    branch, before = player.branch(), await player.look()
+    await player.start(rule, protocol, branch)
+    player.transcript.append("the response is lost, so the node has no result and does not set acknowledged")
+    try:
+        await player.roll_back(rule, protocol, replace(branch, acknowledged=False, result=None))
+    except Broken as broken:  # the same message has a valid response when it has these fields
+        raise Broken(rule, f"the {protocol.rollback} succeeds, using only the participant's own record") from broken
+    await player.expect_change(rule, before, 0 * before)
+
+
+async def large_requests(player: Player, protocol: Protocol) -> None:
+    """The largest requests that a node can send are accepted. The rollback comes first, so that no work is done."""
+    rule, branch = Rule.RESPONSES, player.branch()
+    try:
+        await player.roll_back(rule, protocol, branch, size=LARGEST_BYTES.get(protocol.rollback, 0))
+        await player.expect(rule, "refused", protocol.work, branch, size=LARGEST_BYTES[protocol.work])
+        if protocol is SAGAS:
+            with suppress(Unsupported), warnings.catch_warnings():
+                # aiohttp warns that the body may delay other tasks, but the check has none at this point.
+                warnings.filterwarnings("ignore", "Sending a large body directly", ResourceWarning)
+                # No saga is below this floor, so no record can be deleted.
+                await player.open_sagas(Gid(player.cluster, 1, 1), size=LARGEST_BYTES["open_sagas"])
+    except Broken as broken:
+        raise Broken(rule, "request bodies of up to 8 MiB are accepted, and unknown fields are ignored") from broken
+
+
 async def stale_work(player: Player, protocol: Protocol) -> None:
     """Work from a former leader is rejected, and the same work from the current leader is accepted."""
     branch, former = player.branch(), player.epoch
@@ -102,14 +160,14 @@ async def stale_work(player: Player, protocol: Protocol) -> None:
 
 
 async def stale_decisions(player: Player, protocol: Protocol) -> None:
-    """The other messages of a former leader are accepted."""
+    """The other messages are accepted from a former leader, and from an operator, who sends epoch 0."""
     rule, accepted = Rule.STALE_DECISIONS, player.accepted[protocol]
     decisions = {"abort": "aborted", "commit": "committed", "undo": "undone", "halt": accepted}
-    for call in protocol.calls[1:]:
+    for by_operator, call in itertools.product((False, True), protocol.calls[1:]):
         if (call, accepted) == ("commit", "read_only"):
             continue
         player.transcript.clear()
-        branch, former = player.branch(), player.epoch
+        branch, former = player.branch(), 0 if by_operator else player.epoch
         await player.start(rule, protocol, branch)
         player.new_epoch()
         await player.send(protocol.rollback, player.branch())

@@ -14,9 +14,10 @@ from typing import Any, Final, TypeVar
 
 from outlast.coordinator import wire
 from outlast.coordinator.protocol import messages as m
-from outlast.coordinator.reading.json_text import Malformed
+from outlast.coordinator.reading.json_text import Malformed, json_bytes
 
 from ..http_client import ApiResponse, Caller, NotConnected, Unreachable, Unverified
+from .caller import Compressed
 from .model import SAGAS, TWO_PHASE, Protocol, word
 from .rules import Broken, CannotCheck, Rule, Unsupported
 from .target import Target
@@ -124,8 +125,12 @@ class Player:
         floor: m.Gid | None = None,
         deadline_s: float | None = None,
         coordinators: tuple[str, ...] = (),
+        size: int = 0,
     ) -> Response:
-        """Send a message until it has a valid response. `Pending` counts only for a step that is meant to fail."""
+        """Send a message until it has a valid response. `Pending` counts only for a step that is meant to fail.
+
+        size: pad the body to this many bytes.
+        """
         message = self.message(call, branch, refused=refused, kind=kind)
         stamp = m.Stamp(
             epoch=self.epoch if epoch is None else epoch,
@@ -141,6 +146,7 @@ class Player:
             f"deadline_ms {stamp.deadline_ms}": deadline_s is not None,
             "the payload of --refused": refused,
             "acknowledged": getattr(message, "acknowledged", False),
+            f"padded to {size // 1000} kB": size > 0,
         }
         shown = ", ".join([f"{call} {branch.gid}", *(text for text, applies in details.items() if applies)])
 
@@ -159,8 +165,9 @@ class Player:
 
         self._seen = None
         self.note_work(call, branch)
+        body = _padded(wire.request_to_wire(message, stamp), size)
         try:
-            answer = await self._request("POST", f"/{call}", wire.request_to_wire(message, stamp), parse, shown)
+            answer = await self._request("POST", f"/{call}", body, parse, shown)
         except Unsupported:
             if call in ("prepare", "do") and (TWO_PHASE if call == "prepare" else SAGAS) not in self.accepted:
                 self._unfinished.pop(branch, None)
@@ -204,8 +211,8 @@ class Player:
         """Send an abort or a compensation that must be acknowledged."""
         await self.expect(rule, "aborted" if protocol is TWO_PHASE else "undone", protocol.rollback, branch, **options)
 
-    async def open_sagas(self, floor: m.Gid, still_open: Sequence[m.Gid] = ()) -> None:
-        """Send a list of open sagas. Raises `Unsupported`."""
+    async def open_sagas(self, floor: m.Gid, still_open: Sequence[m.Gid] = (), *, size: int = 0) -> None:
+        """Send a list of open sagas, padded to `size` bytes. Raises `Unsupported`."""
 
         def parse(response: ApiResponse) -> None:
             if response.status != 200:
@@ -213,7 +220,8 @@ class Player:
 
         body = wire.open_sagas_to_wire(floor.cluster, self.epoch, floor.number, [gid.number for gid in still_open])
         shown = f"open_sagas, floor_gid {floor}, open_gids [{', '.join(map(str, still_open))}]"
-        await self._request("POST", "/open_sagas", body, parse, shown)
+        shown += f", padded to {size // 1000} kB" if size else ""
+        await self._request("POST", "/open_sagas", _padded(body, size), parse, shown)
         self.transcript.append(f"{shown} -> 200")
 
     async def prepared(self) -> set[tuple[str, str]]:
@@ -266,7 +274,9 @@ class Player:
                     raise CannotCheck(f"{error}; is the participant running?") from error
             except (Unreachable, Malformed) as error:
                 why = str(error)
-                if isinstance(error, Malformed) and response.status < 500 and response.status not in (408, 429):
+                if isinstance(error, Compressed) and not _is_temporary(error.status):
+                    invalid += 1
+                elif isinstance(error, Malformed) and not _is_temporary(response.status):
                     invalid += 1
                     why = f"{response.status} {json.dumps(response.body, default=str):.200} ({error})"
                 if invalid >= _INVALID_RESPONSES or time.monotonic() - began_s >= timeout_s:
@@ -319,3 +329,13 @@ class Player:
 
     async def _own_prepared(self) -> list[tuple[str, str]]:
         return [(gid, name) for gid, name in await self.prepared() if _OWN_GID.fullmatch(gid) and BRANCH in name]
+
+
+def _is_temporary(status: int) -> bool:
+    return status >= 500 or status in (408, 429)
+
+
+def _padded(body: dict[str, Any], size: int) -> dict[str, Any]:
+    """Add a field that participants ignore. A larger payload or result could end up in the participant's data."""
+    missing = size - len(json_bytes(body | {"padding": ""}))
+    return body | {"padding": "x" * missing} if missing > 0 else body

@@ -7,8 +7,8 @@ from typing import Any, Final
 from .rules import PAGE, Rule
 
 NEVER_CHECKED: Final = (
-    "/batch, events, GET /branches?gid=, application-managed transactions, load, power failures, and races that did "
-    "not occur in this run"
+    "/batch, events, GET /branches?gid=, application-managed transactions, load, power failures, whether the work "
+    "and its record are written in one database transaction, and races that did not occur in this run"
 )
 
 

@@ -6,8 +6,8 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import NamedTuple
 
-from ..http_client import Caller
 from . import common, orders, sagas, two_phase
+from .caller import NodeCaller
 from .model import SAGAS, TWO_PHASE, Protocol
 from .player import Player
 from .report import Finding, Report, named
@@ -24,6 +24,7 @@ class Case(NamedTuple):
 
     needs: rules that the case relies on. If one is broken, the case would blame the wrong rule, so it is skipped.
     order: the case's calls, if it is one of `orders.orders`.
+    uses: other protocols whose basic rules the case relies on.
     """
 
     stage: str
@@ -33,11 +34,12 @@ class Case(NamedTuple):
     play: Callable[[], Awaitable[None]]
     needs: tuple[Rule, ...] = ()
     order: tuple[str, ...] = ()
+    uses: tuple[Protocol, ...] = ()
 
 
 async def check(target: Target, *, stop: asyncio.Event | None = None, progress: Progress | None = None) -> Report:
     """Check a participant. Setting `stop` interrupts the check, which still rolls back its unfinished work."""
-    async with Caller(token=target.token, ca=target.ca, counts_connections=True) as caller:
+    async with NodeCaller(token=target.token, ca=target.ca, counts_connections=True) as caller:
         run = _Run(Player(target, caller), progress)
         playing = asyncio.create_task(run.play())
         stopping = asyncio.create_task((stop or asyncio.Event()).wait())
@@ -126,7 +128,10 @@ class _Run:
                     f"fix {named({Rule.CLUSTERS})} first, or pass --keep-going: these cases would overwrite the epoch, "
                     "the floor and the open sagas of every cluster that uses this participant"
                 )
-            if missing := self._failed[case.protocol].intersection(case.needs):
+            missing = self._failed[case.protocol].intersection(case.needs)
+            for other in case.uses:
+                missing |= self._failed[other].intersection(orders.rules_of_orders(other))
+            if missing:
                 raise Skipped(f"fix {named(missing)} first")
             await case.play()
             await player.finish_case()
@@ -173,16 +178,25 @@ def _cases(player: Player, protocol: Protocol, node: StandInNode | None) -> Iter
     for order in orders.orders(protocol, accepted):
         play = partial(orders.in_order, player, protocol, order)
         yield Case(f"{protocol.name}: every order", ", ".join(order), protocol, basics, play, order=order)
+    if protocol is SAGAS or player.reserves:
+        # This precedes the overlapping messages, which include such a rollback and would blame the locking.
+        rule = Rule.COMPENSATION if protocol is SAGAS else Rule.DECISIONS
+        title = f"an {protocol.rollback} after a {work} whose response was lost"
+        yield case("lost responses", title, rule, shared(common.lost_response))
     for earlier, pair in orders.overlaps(protocol, accepted):
         title = f"{' and '.join(pair)} at the same time" + (f", after {work}" if earlier else "")
         play = partial(orders.overlapping, player, protocol, earlier, pair)
         yield case("overlapping messages", title, Rule.LOCKING, play)
     yield case("records", f"a {work} for a second branch", Rule.KEYS, shared(common.two_branches))
     yield case("records", f"a {work} after its refusal", Rule.REFUSALS, shared(common.refusal))
+    if player.accepted.get(TWO_PHASE) == "prepared":
+        title = f"a {work} while another branch is prepared"
+        yield case("records", title, Rule.REFUSALS, shared(common.lock_conflict))._replace(uses=(TWO_PHASE,))
     if protocol is SAGAS or player.reserves:
         yield case("records", f"an {protocol.rollback} of lost work", Rule.LOST_RECORDS, shared(common.lost_record))
+    yield case("large requests", f"large requests for {protocol.name}", Rule.RESPONSES, shared(common.large_requests))
     yield case("epochs", f"a {work} from a former leader", Rule.STALE_WORK, shared(common.stale_work))
-    title = f"{' or '.join(protocol.calls[1:])} from a former leader"
+    title = f"{' or '.join(protocol.calls[1:])} from a former leader, or with epoch 0"
     yield case("epochs", title, Rule.STALE_DECISIONS, shared(common.stale_decisions))
     yield case("tokens", f"{protocol.name} without the token", Rule.TOKEN, shared(common.missing_token))
     if protocol is TWO_PHASE:
@@ -199,6 +213,7 @@ def _cases(player: Player, protocol: Protocol, node: StandInNode | None) -> Iter
         yield case("retry steps", "a retry step that fails", Rule.RETRY_STEPS, partial(sagas.retry_step, player))
         yield case("open sagas", "a saga that has ended", Rule.ENDED_SAGAS, partial(sagas.ended_saga, player))
         yield case("open sagas", "a saga that is open", Rule.OPEN_SAGAS, partial(sagas.open_saga, player))
+        yield case("open sagas", "new steps of a saga that is open", Rule.OPEN_SAGAS, partial(sagas.new_steps, player))
         restored = partial(sagas.open_saga, player, sagas.RESTORED_EPOCH)
         title = "a saga that is open after a restore, when the numbers in open_sagas exceed 2^53"
         yield case("open sagas", title, Rule.OPEN_SAGAS, restored, Rule.OPEN_SAGAS)

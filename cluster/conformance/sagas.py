@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from .model import SAGAS, TWO_PHASE
-from .player import Player
+from .player import BRANCH, Player
 from .rules import Broken, Rule, Skipped, Unsupported
 
 _PAUSE_S: Final = 0.1
@@ -46,6 +46,23 @@ async def open_saga(player: Player, epoch: int = 0) -> None:
     for branch in (listed, newest):
         await player.expect(rule, player.accepted[SAGAS], "halt", branch)
         await player.roll_back(rule, SAGAS, branch)
+    await player.expect_change(rule, before, 0 * before)
+
+
+async def new_steps(player: Player) -> None:
+    """A saga that has not ended accepts messages about steps that have no record yet, wherever the floor is."""
+    rule, before = Rule.OPEN_SAGAS, await player.look()
+    player.new_epoch()
+    begun, waiting, floor = player.gid(7), player.gid(9), player.gid(41)
+    await player.start(rule, SAGAS, player.branch(begun))
+    await player.open_sagas(floor, [begun, waiting])
+    for gid in (begun, waiting, floor):
+        await player.start(rule, SAGAS, player.branch(gid, f"{BRANCH}-2"))
+    for call, wanted in (("undo", "undone"), ("halt", "refused")):  # in an ended saga, these would record nothing
+        branch = player.branch(waiting, f"{BRANCH}-{call}")
+        await player.expect(rule, wanted, call, branch)
+        await player.expect(rule, "refused", "do", branch)
+    await player.finish_case()
     await player.expect_change(rule, before, 0 * before)
 
 

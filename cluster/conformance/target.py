@@ -29,6 +29,7 @@ class Target:
     timeout_s: how long a message is retried, and how long `look` and `restart` may take.
     ask_within_s: how long the participant may take to ask for an outcome, or to apply it.
     deadline_s, doubt_s: the deadline of the in-doubt branch, and how long it is left prepared beyond that deadline.
+    conflict_s: how long a branch stays prepared, at most, so that other work can time out on its locks.
     gaps_s: two overlapping messages are sent once with each of these gaps. A negative gap swaps them.
     """
 
@@ -46,6 +47,7 @@ class Target:
     ask_within_s: float = 30.0
     deadline_s: float = 1.0
     doubt_s: float = 3.0
+    conflict_s: float = 4.0
     gaps_s: tuple[float, ...] = (0, 0, 0, -0.0005, 0.0005, 0.001, 0.002, 0.004, 0.008)
 
 

@@ -4,6 +4,8 @@ It shares no code with Outlast's participants, so it also shows that the check d
 """
 
 import asyncio
+import gzip
+import json
 import time
 from collections import defaultdict
 from contextlib import asynccontextmanager, nullcontext, suppress
@@ -43,10 +45,14 @@ def refused(field):
 
 
 class Faulty:
-    """`stock` is the data. `on_message` is awaited after each message has been handled, before the response is sent."""
+    """`stock` is the data. `on_message` is awaited after each message has been handled, before the response is sent.
 
-    def __init__(self, fault=None, *, stock=10_000, vote="prepared", done="done", without=()):
+    on_conflict: what work does while a branch is prepared: "waits", "fails" with 503, "refuses", or None to run.
+    """
+
+    def __init__(self, fault=None, *, stock=10_000, vote="prepared", done="done", without=(), on_conflict=None):
         self.fault, self.stock, self._vote, self._done, self._without = fault, stock, vote, done, without
+        self._on_conflict = on_conflict
         self.clusters = defaultdict(Cluster)
         self.prepared = {}
         self.messages = []
@@ -75,7 +81,7 @@ class Faulty:
 
     @asynccontextmanager
     async def serving(self):
-        application = web.Application()
+        application = web.Application(client_max_size=8 << 20, middlewares=[self._compress])
         application.router.add_route("*", "/{call}", self._respond)
         self._runner = runner = web.AppRunner(application, access_log=None)
         await runner.setup()
@@ -117,6 +123,14 @@ class Faulty:
                         if outcome:
                             await self._handle("commit" if outcome == "committed" else "abort", message)
 
+    @web.middleware
+    async def _compress(self, request, handler):
+        """Compress the response if the request allows it, as the middleware of web frameworks does."""
+        response = await handler(request)
+        if "gzip" in request.headers.get("Accept-Encoding", "") or self.fault == "always compresses":
+            response.body, response.headers["Content-Encoding"] = gzip.compress(response.body), "gzip"
+        return response
+
     async def _respond(self, request):
         call, given = request.match_info["call"], request.headers.get("Authorization")
         if given != f"Bearer {TOKEN}" and not (given and self.fault == "accepts any token"):
@@ -127,8 +141,13 @@ class Faulty:
             listed = [] if self.fault == "lists nothing" else self.prepared.values()
             rows = [{"gid": each["gid"], "branch": each["branch"], "state": "prepared"} for each, _ in listed]
             return web.json_response({"branches": rows})
-        message = await request.json()
+        text = await request.read()
+        if len(text) > 100 << 10 and self.fault == f"limits {call} to 100 KiB":
+            return web.Response(text="request entity too large", status=413)
+        message = json.loads(text)
         self.messages.append((call, message))
+        if not message["epoch"] and self.fault == f"rejects epoch 0 in {call}":
+            return web.json_response({"detail": "epoch is required"}, status=400)
         status, body = self._open_sagas(message) if call == "open_sagas" else await self._handle(call, message)
         if self.on_message is not None:
             status, body = await self.on_message(call, message) or (status, body)
@@ -153,7 +172,24 @@ class Faulty:
             record = (cluster.steps if is_step else cluster.branches).get(key)
             if is_unlocked:
                 await turns(50)  # stands for a round trip to the database
+            has_conflict = call in ("prepare", "do") and record is None and self.prepared
+            if has_conflict and (response := await self._conflict(call, cluster, key)):
+                return response
             return getattr(self, f"_{call}")(cluster, key, record, message)
+
+    async def _conflict(self, call, cluster, key):
+        refusal = refused("vote" if call == "prepare" else "state")
+        if self.fault == f"turns an exception in {call} into a refusal":
+            return refusal
+        if self._on_conflict == "refuses":
+            if call == "prepare":
+                cluster.branches[key] = "aborted"
+            else:
+                cluster.steps[key] = {"state": "refused"}
+            return refusal
+        while self._on_conflict == "waits" and self.prepared:
+            await turns(1)
+        return (503, {"code": "pending", "reason": "locked"}) if self._on_conflict == "fails" else None
 
     def _observe(self, cluster, message):
         cluster.epoch = max(cluster.epoch, message["epoch"])
@@ -213,7 +249,8 @@ class Faulty:
             return 409, {"state": "unknown"}
         if record == "prepared" and self.fault == "never aborts":
             return 200, {"state": "aborted"}
-        if record == "prepared" and self.fault != "does not release":
+        is_ignored = self.fault == "releases only acknowledged reservations" and not message.get("acknowledged")
+        if record == "prepared" and self.fault != "does not release" and not is_ignored:
             self.stock += 1
         cluster.branches[key] = "aborted"
         self.prepared.pop((id(cluster), key), None)
@@ -229,6 +266,10 @@ class Faulty:
             return self._shown(record)
         if cluster.has_ended(key[0]):
             return refused("state")
+        if key[0] < cluster.saga_floor and self.fault == "refuses new steps of listed sagas":
+            return refused("state")
+        if key[0] == cluster.saga_floor and self.fault == "refuses new steps at the floor":
+            return refused("state")
         if message["payload"]["quantity"] <= self.stock:
             self.stock -= 1
             cluster.steps[key] = {"state": self._done, "result": self.stock}
@@ -243,10 +284,18 @@ class Faulty:
             return 200, {"state": "undone"}
         if record is None and message.get("acknowledged") and self.fault != "hides lost records":
             return 409, {"state": "unknown"}
+        if record is None and key[0] < cluster.saga_floor and self.fault == "keeps no tombstones in listed sagas":
+            return 200, {"state": "undone"}
         if record is None:
             self.stock += self.fault == "refunds steps that never ran"
-        elif record["state"] == self._done and self.fault != "does not refund":
-            self.stock += 1
+        elif record["state"] == self._done:
+            if message["result"] is None and self.fault == "fails to refund without a result":
+                return 400, {"detail": "result is required"}
+            self.stock += {
+                "does not refund": False,
+                "refunds only with a result": message["result"] is not None,
+                "refunds only acknowledged steps": message.get("acknowledged", False),
+            }.get(self.fault, True)
         cluster.steps[key] = {"state": "undone"}
         return 200, {"state": "compensated" if self.fault == "misspells a state" else "undone"}
 

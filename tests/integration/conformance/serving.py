@@ -6,7 +6,7 @@ from outlast.cluster.local.ports import HOST, free_ports
 from outlast.participants.server import start
 from outlast.participants.settings import ServerSettings
 
-QUICK = {"doubt_s": 0.05, "deadline_s": 0.25, "gaps_s": (0, 0.001)}
+QUICK = {"doubt_s": 0.05, "deadline_s": 0.25, "conflict_s": 0.05, "gaps_s": (0, 0.001)}
 """Options that make a check shorter."""
 
 

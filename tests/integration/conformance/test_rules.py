@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from outlast.cluster.conformance.common import LARGEST_BYTES
 from outlast.cluster.conformance.model import TWO_PHASE, predict
 from outlast.cluster.conformance.rules import PAGE, Rule
 from outlast.cluster.conformance.run import check
@@ -16,21 +17,26 @@ MANUAL = (ROOT / "docs" / f"{PAGE}.md").read_text()
 
 FAULTS = {
     "misspells a state": Rule.RESPONSES,
+    "always compresses": Rule.RESPONSES,
+    **{f"limits {call} to 100 KiB": Rule.RESPONSES for call in ("prepare", "do", "undo", "open_sagas")},
     "keys records by gid": Rule.KEYS,
     "does not lock branches": Rule.LOCKING,
     "does not lock steps": Rule.LOCKING,
     "reserves twice": Rule.IDEMPOTENCE,
     "recomputes results": Rule.IDEMPOTENCE,
     "forgets refusals": Rule.REFUSALS,
+    **{f"turns an exception in {call} into a refusal": Rule.REFUSALS for call in ("prepare", "do")},
     "loses the epoch in a restart": Rule.DURABILITY,
     "loses the floor in a restart": Rule.DURABILITY,
     "loses tombstones in a restart": Rule.DURABILITY,
     "ignores epochs": Rule.STALE_WORK,
     "fences halts": Rule.STALE_DECISIONS,
+    **{f"rejects epoch 0 in {call}": Rule.STALE_DECISIONS for call in ("commit", "abort", "undo", "halt")},
     "splits gids from the left": Rule.CLUSTERS,
     "hides lost records": Rule.LOST_RECORDS,
     "accepts any token": Rule.TOKEN,
     "does not release": Rule.DECISIONS,
+    "releases only acknowledged reservations": Rule.DECISIONS,
     "keeps no tombstones": Rule.TOMBSTONES,
     "commits anything": Rule.CONTRADICTIONS,
     "lists nothing": Rule.LISTING,
@@ -42,10 +48,16 @@ FAULTS = {
     "compares sequences as text": Rule.FLOOR,
     "rejects commits below the floor": Rule.BELOW_FLOOR,
     "does not refund": Rule.COMPENSATION,
+    "refunds only with a result": Rule.COMPENSATION,
+    "refunds only acknowledged steps": Rule.COMPENSATION,
+    "fails to refund without a result": Rule.COMPENSATION,
     "refunds steps that never ran": Rule.EMPTY_COMPENSATION,
     "does not record a halt": Rule.HALT,
     "records the refusal of a retry step": Rule.RETRY_STEPS,
     "deletes steps below the floor": Rule.OPEN_SAGAS,
+    "refuses new steps of listed sagas": Rule.OPEN_SAGAS,
+    "refuses new steps at the floor": Rule.OPEN_SAGAS,
+    "keeps no tombstones in listed sagas": Rule.OPEN_SAGAS,
     "rounds numbers": Rule.OPEN_SAGAS,
     "believes the latest list": Rule.ENDED_SAGAS,
 }
@@ -72,6 +84,17 @@ async def test_a_fault_breaks_only_its_rule(fault):
     report = await checked(participant, **impatient)
     assert list(report.broken) == [FAULTS[fault]], "\n".join(report.lines())
     assert (report.error, report.left_prepared, participant.prepared) == (None, [], {})
+
+
+@pytest.mark.parametrize("on_conflict", ["waits", "fails", "refuses"])
+async def test_every_correct_way_to_handle_a_lock_conflict_passes(on_conflict):
+    report = await checked(participant := Faulty(on_conflict=on_conflict), conflict_s=0.05)
+    assert (report.findings, report.unchecked, report.error, participant.prepared) == ([], {}, None, {})
+
+
+async def test_the_report_names_the_compression():
+    report = await checked(Faulty("always compresses"))
+    assert "-> 200 with Content-Encoding 'gzip', which nodes do not accept" in "\n".join(report.lines())
 
 
 def test_every_rule_has_a_fault():
@@ -133,6 +156,13 @@ async def test_the_report_shows_the_shortest_sequence_the_expectation_and_the_se
     assert "  rule 5: give a payload that is refused with --refused\n" in text
     assert "fix rule 22 first" in text
     assert text.endswith("Broken: rule 22.")
+
+
+@pytest.mark.parametrize(("call", "size"), LARGEST_BYTES.items())
+def test_large_requests_have_the_sizes_that_the_manual_states(call, size):
+    ((number, unit),) = re.findall(rf"^\|[^|]*`{call}`[^|]*\| About (\d+) (kB|MB) \|", MANUAL, re.MULTILINE)
+    assert size == int(number) * {"kB": 10**3, "MB": 10**6}[unit]
+    assert "Accept request bodies of up to 8 MiB" in MANUAL
 
 
 def test_the_manual_states_each_rule_under_its_number_and_section():

@@ -102,6 +102,35 @@ async def test_a_port_that_is_in_use_is_reported_before_any_work():
     assert participant.messages == []
 
 
+async def test_large_requests_carry_only_the_given_payload_and_do_no_work():
+    participant, stocks = Faulty(), []
+
+    async def note_stock(call, message):
+        stocks.append(participant.stock)
+
+    participant.on_message = note_stock
+    async with participant.serving():
+        await check(participant.target())
+    large = {at: each for at, each in enumerate(participant.messages) if "padding" in each[1]}
+    assert [call for call, _ in large.values()] == ["prepare", "undo", "do", "open_sagas"]
+    for at, (_, message) in large.items():
+        assert (message.get("payload", {"quantity": 1}), message.get("result")) == ({"quantity": 1}, None)
+        assert stocks[at] == stocks[at - 1]
+
+
+async def test_an_interruption_during_a_lock_conflict_leaves_nothing_prepared():
+    stop, participant = asyncio.Event(), Faulty(on_conflict="fails", without=("branches",))
+
+    async def interrupt(call, message):
+        if call == "do" and participant.prepared:
+            stop.set()
+
+    participant.on_message = interrupt
+    async with participant.serving():
+        report = await check(participant.target(), stop=stop)
+    assert (report.interrupted, report.left_prepared, participant.prepared) == (True, [], {})
+
+
 async def test_each_branch_gets_its_own_number_in_the_payload():
     async with Faulty(without=("prepare",)).serving() as participant:
         await check(participant.target(payload='{"quantity": 1, "id": {n}}', refused=None))
