@@ -19,6 +19,7 @@ operators arrive through `requests.py`.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Final
 
 from outlast.cluster.replication.clock import Clock
@@ -310,6 +311,22 @@ class Driver:
         if running is not None:
             running.tally = running.tally.asked_to_abort(reason)
             self._consider(running)
+
+    @contextmanager
+    def completing(self, gid: str) -> Iterator[None]:
+        """Postpone the saga's decision while a request logs the completion of a step.
+
+        The protocol cannot see that entry yet. At the step's deadline, it would abort the saga right after the entry.
+        """
+        running = self._running.get(gid)
+        if running is not None:
+            running.completing += 1
+        try:
+            yield
+        finally:
+            if running is not None:
+                running.completing -= 1
+                self._go_on(gid, self._consider)
 
     def ask_for_votes(self, gid: str, branches: tuple[str, ...]) -> bool:
         """Request the votes of an active transaction now, and log its seal together with the decision.
@@ -608,7 +625,7 @@ class Driver:
 
     def _consider(self, running: Running) -> None:
         """Propose what `decide` returns, unless a proposal is under way."""
-        if running.proposed is not None:
+        if running.proposed is not None or running.completing:
             return
         txn = running.sealed or running.txn
         entry = PROTOCOLS[txn.protocol].decide(txn, running.tally, expired=running.expired)

@@ -446,7 +446,8 @@ class Requests:
             )
         if refused is None:
             entry = lean(Progressed(gid=gid, votes=(BranchVote(branch=name, vote=VoteKind.DONE, result=result),)))
-            applied = await self._group_commit.propose(entry, 200 + len(result or b""))
+            with self._driver.completing(gid):
+                applied = await self._group_commit.propose(entry, 200 + len(result or b""))
             if applied.txn is None or not is_completed(applied.txn, name, result):
                 raise NotLeader(f"{name} was not completed: {applied.verdict.value}")
             return applied.txn

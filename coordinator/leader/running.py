@@ -20,6 +20,7 @@ class Running:
     proposed: the entry that has been proposed but not yet applied.
     owed: by branch, the messages from the last call of the protocol's `owed`; None before the first call.
     date: the next due time, from the same call.
+    completing: the number of requests to complete a step whose entries have been proposed but not yet applied.
     sealed: the transaction as its seal will leave it, if the votes were requested before `Sealed` was logged.
     """
 
@@ -31,6 +32,7 @@ class Running:
     owed: Mapping[str, Send] | None = None
     date: int | None = None
     sealed: Transaction | None = None
+    completing: int = 0
 
 
 class RunningTransactions(dict[str, Running]):

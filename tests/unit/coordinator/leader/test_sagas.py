@@ -534,6 +534,18 @@ async def test_a_completion_may_arrive_before_the_answer_of_the_participant(shop
     assert (await shop.ended(gid)).decision is COMMIT
 
 
+async def test_a_deadline_that_passes_while_a_completion_is_logged_does_not_abort_the_saga(shop: Shop) -> None:
+    shop.rules["do a"] = STARTED
+    gid = await shop.begin(plan("a", for_ms=30_000), plan("b", after="a"))
+    await eventually(lambda: "a" in shop.led.driver.tally(gid).steps)
+    completing = asyncio.create_task(shop.led.requests.complete(gid, "a", result=b"1"))
+    await asyncio.sleep(0)
+    assert shop.txn(gid).branches[0].vote is None
+    shop.led.driver.expired([gid])
+    await completing
+    assert (await shop.ended(gid)).decision is COMMIT
+
+
 async def test_refusing_a_started_step_compensates_it_and_the_earlier_steps(shop: Shop) -> None:
     shop.rules["do b"] = STARTED
     gid = await shop.begin(plan("a"), plan("b", after="a"), plan("c", after="b"))
