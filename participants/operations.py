@@ -53,10 +53,11 @@ Functions registered with `on` handle the events that other services publish (se
 
 import inspect
 import logging
-import types
 import typing
 from collections.abc import Callable, Collection, Coroutine
 from enum import Enum
+from itertools import islice
+from types import NoneType, UnionType
 from typing import Any, Concatenate, Final, overload
 
 from outlast.coordinator.client.interface import Declaration
@@ -74,6 +75,7 @@ from outlast.coordinator.reading.json_text import (
     nested_too_deeply,
 )
 from outlast.coordinator.reading.names import batch_operation, fault_of
+from outlast.coordinator.reading.renamed_fields import renamed_fields
 from outlast.coordinator.reading.round_trip import builds_objects, check_result
 
 from .calls.batch_call import BatchCall
@@ -81,7 +83,7 @@ from .calls.call import Call
 from .calls.outcomes import Refuse as Refuse  # noqa: PLC0414  # applications import it from here
 from .calls.outcomes import Started as Started  # noqa: PLC0414  # likewise
 from .calls.placement import placement_of
-from .calls.running import OutsideWrites
+from .calls.running import OutsideWrites, RunningCall
 from .calls.thread_pool import ThreadPool
 from .events.event import EventKey as EventKey  # noqa: PLC0414  # likewise
 from .events.payload import data_of
@@ -380,19 +382,24 @@ class Operations:
         left_out = {
             key: operation.default(key) for key in after.kinds if key in operation.defaults and key not in given
         }
-        if left_out and (unknown := arguments.keys() - operation.kinds.keys()):
-            _log.warning(
-                "%s ignores %s, which the operation does not take, and uses the default of %s. If a parameter was "
-                "renamed after the operation ran, check the data",
-                after.name,
-                ", ".join(sorted(unknown)),
-                ", ".join(left_out),
-            )
-        done = None if result is None else after.done.restore(json_value(result), f"{after.name}: done")
+        unknown = sorted(arguments.keys() - operation.kinds.keys())
+        renamed = [(unknown, list(left_out))] if unknown and left_out else []
+        stored = None if result is None else json_value(result)
+        if any(each in bare_types(operation.returns) for each in bare_types(after.done.hint) if each is not NoneType):
+            renamed += islice(renamed_fields(after.done.hint, stored), 1)  # a fresh result would have every field
+        done = None if result is None else after.done.restore(stored, f"{after.name}: done")
         writes = operation.outside_writes(refusable=False)
-        return Call(
-            after.name, lambda target: after.function(target, done, **given, **left_out), writes, None, after.placement
-        )
+
+        def run(target: object) -> Any:
+            for ignored, defaulted in renamed:
+                RunningCall(after.name, target, writes).log_alarm(
+                    f"ignores the stored value of {', '.join(ignored):.200}, and uses the default of "
+                    f"{', '.join(defaulted)}. If the name was changed after the operation ran, check the data",
+                    is_loss=True,
+                )
+            return after.function(target, done, **given, **left_out)
+
+        return Call(after.name, run, writes, None, after.placement)
 
     def taken_back_by(self, payload: bytes) -> tuple[After, str]:
         """Returns `UNDO` or `CANCEL`, and the name of the payload's operation. Raises `Refuse` if it has neither."""
@@ -527,6 +534,7 @@ class _Operation:
         "placement",
         "required",
         "result_types",
+        "returns",
         "undo_refused",
     )
 
@@ -551,6 +559,7 @@ class _Operation:
             raise TypeError(f"{what}: only an event handler can have a parameter of type EventKey")
         self.kinds: dict[str, Converter] = {}
         self.done = Converter(hints.get("done", Any), lenient=True)
+        self.returns = hints.get("return", Any)
         self.result_types: list[Converter] = []
         self.defaults: dict[str, Any] = {}
         for parameter in parameters:
@@ -681,7 +690,7 @@ class _Operation:
 
 def _is_event_key(hint: Any) -> bool:
     """Whether `hint` is `EventKey`, possibly optional or in `Annotated`."""
-    if typing.get_origin(hint) in (typing.Union, types.UnionType, typing.Annotated):
+    if typing.get_origin(hint) in (typing.Union, UnionType, typing.Annotated):
         return any(map(_is_event_key, typing.get_args(hint)))
     return hint is EventKey
 

@@ -466,7 +466,7 @@ def test_an_omitted_argument_gets_the_default_of_its_pydantic_field():
         operations.run(None, json_of({"op": "pay"}))
 
 
-def test_a_compensation_warns_if_a_default_may_stand_in_for_a_renamed_parameter(caplog):
+def test_a_compensation_raises_an_alarm_if_a_default_may_stand_in_for_a_renamed_parameter(caplog):
     operations = echo(int, 1)
 
     @operations.undo("echo")
@@ -477,4 +477,42 @@ def test_a_compensation_warns_if_a_default_may_stand_in_for_a_renamed_parameter(
         operations.run_after(After.UNDO, None, json_of({"op": "echo", **arguments}), None)
     assert not caplog.records
     assert operations.run_after(After.UNDO, None, json_of({"op": "echo", "amount": 7}), None) == 1
-    assert "ignores amount, which the operation does not take, and uses the default of value" in caplog.text
+    assert "ignores the stored value of amount, and uses the default of value" in caplog.text
+    assert caplog.messages[0].startswith("ALARM")
+
+
+@dataclass
+class Flight:
+    count: int = 1
+
+
+@dataclass
+class Trip:
+    flights: list[Flight]
+    note: str = ""
+
+
+def test_a_compensation_raises_an_alarm_if_a_default_may_stand_in_for_a_renamed_field(caplog):
+    operations = Operations()
+
+    @operations.operation
+    def book(branch: object) -> Trip: ...
+
+    @operations.operation
+    def book_untyped(branch: object) -> dict: ...
+
+    def cancel(branch: object, done: Trip | None) -> Any:
+        return done.flights[0].count
+
+    book.undo(cancel)
+    book_untyped.undo(cancel)
+
+    def cancelled(op, **stored):
+        return operations.run_after(After.UNDO, None, json_of({"op": op}), json_of(stored))
+
+    assert cancelled("book", flights=[{"count": 3}]) == 3
+    assert cancelled("book", flights=[{"count": 3, "removed": 1}], note="") == 3
+    assert cancelled("book_untyped", flights=[{"count": 3}], unused=1) == 3
+    assert not caplog.records
+    assert cancelled("book", flights=[{"seats": 3}], note="") == 1
+    assert "ignores the stored value of seats, and uses the default of count" in caplog.text
