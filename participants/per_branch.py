@@ -184,6 +184,14 @@ class PerBranchManager:
         threads = ThreadPool(f"outlast-{type(self).__name__}", thread_limit)
         self.__call = partial(MethodCaller(threads, work_within_s, self.__cut_short.note).call, self)
         self.__told = [name for name in ("commit", "abort") if _takes_all(getattr(self, name))]
+        for name in ("commit", "abort"):
+            if self.__has(name) and _hides_parameters(getattr(self, name)):
+                _log.warning(
+                    "%s.%s takes only *args, so it receives only the branch. If it needs `payload` and `done`, use "
+                    "functools.wraps in its decorator",
+                    type(self).__name__,
+                    name,
+                )
         self.__now = now
         self.__horizons: dict[str, Horizon] = {}
         self.__saved: dict[str, Horizon] = {}
@@ -538,6 +546,11 @@ def _takes_all(method: Callable[..., Any]) -> bool:
     ]
     named = len(more) == 2 and (more[0] == "payload" or more[1] == "done")
     return named or sum(each.default is each.empty for each in positional) == 3
+
+
+def _hides_parameters(method: Callable[..., Any]) -> bool:
+    first = next(iter(inspect.signature(method).parameters.values()), None)
+    return first is not None and first.kind is first.VAR_POSITIONAL
 
 
 def _proves_work(found: Any) -> bool:

@@ -1,26 +1,28 @@
 """Notices a missing `await` in a method of a custom resource manager, such as `self.redis.xadd(...)`.
 
 Such a method has no branch object through which its work must pass. So a dropped coroutine counts as the method's work
-if it holds the manager, one of the manager's attributes or one of the arguments. Any other one only raises an alarm,
-because a method that fails is retried, and may never succeed.
+if it holds the manager, one of the manager's attributes, one of the arguments, or a global object that the method
+names. Any other one only raises an alarm, because a method that fails is retried, and may never succeed.
 """
 
+import inspect
 from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from types import FunctionType, ModuleType
 from typing import Any, Final
 
 from .dropped import is_collected, on_dropped_coroutine
 from .references import holds
 from .running import RunningCall
 
-_VALUES: Final = (type(None), int, float, str, bytes)
+_VALUES: Final = (type(None), int, float, str, bytes, type, FunctionType, ModuleType)
 """Unrelated code can hold the same object of one of these types."""
 
 
 class _Watch:
-    def __init__(self, call: RunningCall, owner: object, arguments: Sequence[object]) -> None:
-        self.call, self.owner, self.arguments = call, owner, arguments
+    def __init__(self, call: RunningCall, owner: object, method: Any, arguments: Sequence[object]) -> None:
+        self.call, self.owner, self.method, self.arguments = call, owner, method, arguments
         self.mistake: str | None = None
         self.is_over = False
 
@@ -29,7 +31,7 @@ class _Watch:
         if self.is_over or self.call.restarts or is_collected():
             return self.call.restarts
         what = f"called {getattr(coroutine, '__qualname__', coroutine)}() without await, so it did not run"
-        own = (self.owner, *self.arguments, *getattr(self.owner, "__dict__", {}).values())
+        own = (self.owner, *self.arguments, *getattr(self.owner, "__dict__", {}).values(), *_globals_of(self.method))
         if holds(coroutine, [each for each in own if not isinstance(each, _VALUES)]):
             self.mistake = self.mistake or what
             return True
@@ -37,14 +39,21 @@ class _Watch:
         return False
 
 
+def _globals_of(method: Any) -> list[object]:
+    function = inspect.unwrap(getattr(method, "__func__", method))
+    if not isinstance(function, FunctionType):
+        return []
+    return [function.__globals__.get(name) for name in function.__code__.co_names]
+
+
 _watch: Final[ContextVar[_Watch | None]] = ContextVar("outlast_method_watch", default=None)
 
 
 @contextmanager
-def require_awaits(call: RunningCall, owner: object, arguments: Sequence[object]) -> Iterator[None]:
-    """Raises `RuntimeError` if the block, which calls a method of `owner`, ends normally but has dropped its work."""
+def require_awaits(call: RunningCall, owner: object, method: object, arguments: Sequence[object]) -> Iterator[None]:
+    """Raises `RuntimeError` if the block, which calls `method` of `owner`, ends normally but has dropped its work."""
     on_dropped_coroutine(_notice)
-    watch = _Watch(call, owner, arguments)
+    watch = _Watch(call, owner, method, arguments)
     token = _watch.set(watch)
     try:
         yield

@@ -39,7 +39,7 @@ class MethodCaller:
         if name not in self._placements:
             self._placements[name] = placement_of(method, self._threads)
         call = RunningCall(f"{type(owner).__name__}.{name}", key, OutsideWrites.DECLARED)
-        with require_awaits(call, owner, (key, *arguments)):
+        with require_awaits(call, owner, method, (key, *arguments)):
             value = NEEDS_THE_LOOP
             if (placement := self._placements[name]) is not None and not placement.on_loop:
                 value = await self._in_thread(ThreadedCall(call, placement), key, lambda: method(key, *arguments))

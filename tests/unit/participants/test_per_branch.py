@@ -303,12 +303,22 @@ class PlainWithoutAwait(Forwarding):
         self.stream.add("message")
 
 
-class GlobalWithoutAwait(Forwarding):
+class NewWithoutAwait(Forwarding):
     async def do(self, branch, payload):
         Stream().add(payload)
 
 
-@pytest.mark.parametrize("kind", [WithoutAwait, StoredWithoutAwait, PlainWithoutAwait, GlobalWithoutAwait])
+STREAM = Stream()
+
+
+class GlobalWithoutAwait(Forwarding):
+    async def do(self, branch, payload):
+        STREAM.add("message")
+
+
+@pytest.mark.parametrize(
+    "kind", [WithoutAwait, StoredWithoutAwait, PlainWithoutAwait, NewWithoutAwait, GlobalWithoutAwait]
+)
 async def test_a_step_with_a_missing_await_is_not_done(opened, caplog, kind):
     async with opened(kind) as adapter:
         assert await adapter.send(Do, kind="retry") == Pending(gid="shop-1-1", branch="b", reason="operation_failed")
@@ -325,6 +335,16 @@ async def test_a_compensation_with_a_missing_await_is_not_acknowledged(opened):
     async with opened(Careless) as adapter:
         assert isinstance(await adapter.send(Do), Done)
         assert isinstance(await adapter.send(Undo), Pending)
+
+
+async def test_a_decorator_that_hides_the_parameters_of_commit_is_reported(opened, caplog):
+    class Decorated(Blind):
+        async def commit(self, *arguments): ...
+
+    async with opened(Blind):
+        assert not caplog.records
+    async with opened(Decorated):
+        assert "Decorated.commit takes only *args" in caplog.text
 
 
 async def test_a_returned_coroutine_is_awaited(opened):
