@@ -45,7 +45,7 @@ class Effect(Enum):
 
 def effect_of(sql: object) -> Effect:
     """Classifies a statement. sql: text, bytes, or a statement that psycopg has composed."""
-    code = _code_of(sql)
+    code = code_of(sql)
     if _WRITE.search(code):
         return Effect.WRITE
     return Effect.POSSIBLE_WRITE if _LOCKS_ROWS.search(code) or _CALLS_FUNCTION.match(code) else Effect.NONE
@@ -53,7 +53,7 @@ def effect_of(sql: object) -> Effect:
 
 def is_write(sql: object) -> bool:
     """Whether a statement certainly changes data or the schema."""
-    return _WRITE.search(_code_of(sql)) is not None
+    return _WRITE.search(code_of(sql)) is not None
 
 
 def may_write(sql: object) -> bool:
@@ -69,13 +69,13 @@ def effect_with_result(sql: object, result: object) -> Effect | None:
     is_empty = result is None or (type(result) is list and not result)
     if not (is_empty or (type(result) is str and result in _NO_ROWS)):
         return None
-    code = _code_of(sql)
+    code = code_of(sql)
     if _ONE_CHANGE.fullmatch(code) is None or (is_empty and _RETURNING.search(code) is None):
         return None
     return Effect.POSSIBLE_WRITE if result is None else Effect.NONE  # a row can return NULL
 
 
-def _code_of(sql: object) -> str:
+def code_of(sql: object) -> str:
     """The text of a statement without its comments, string literals and quoted names."""
     if isinstance(sql, bytes):
         sql = sql.decode(errors="replace")

@@ -16,6 +16,7 @@ Use `Postgres(pool, schema="app")` if Outlast's tables are not in `public`.
 """
 
 import asyncio
+import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal
 from weakref import WeakSet
@@ -25,7 +26,10 @@ from asyncpg.transaction import TransactionState
 
 from ..enlisted import Enlisted
 from .deadline import ANY_TIMEOUT_QUERY, TIMEOUTS_QUERY, limit_statements, no_timeouts
+from .errors import ENDED_IN_BLOCK
 from .names import marker_statement, transaction_name
+
+_log = logging.getLogger(__name__)
 
 Isolation = Literal["read_committed", "repeatable_read", "serializable"]
 
@@ -143,10 +147,7 @@ async def _read_timeouts_ms(connection: Any) -> Sequence[int | None]:
 
 
 def _ended_early() -> Exception:
-    error: Exception = asyncpg.InterfaceError(
-        "the branch's transaction was ended within its block, so its work cannot be prepared. Use savepoints instead "
-        "of COMMIT and ROLLBACK; work that a COMMIT has committed stays committed"
-    )
+    error: Exception = asyncpg.InterfaceError(ENDED_IN_BLOCK)
     return error
 
 
@@ -221,6 +222,7 @@ class PostgresWork(Enlisted):
             await self._transaction.rollback()
         else:
             # The transaction was ended without asyncpg's knowledge, so asyncpg cannot reuse the connection.
+            _log.warning("%s", ENDED_IN_BLOCK)
             self.connection.terminate()
 
     def _break_off(self) -> None:

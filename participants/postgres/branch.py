@@ -10,7 +10,7 @@ from ..calls.running import used_too_late
 from ..calls.tracking import block, lend, statement
 from ..events.event import Publishes
 from ..manager import BranchId
-from .fractions import check_fractions, has_fraction
+from .fractions import check_fractions
 from .savepoints import SavepointBlock, Savepoints
 from .sync_branch import SyncPostgresBranch
 
@@ -60,7 +60,7 @@ class PostgresBranch(Publishes):
         self.wrote = False
         """The branch is known to have changed data. If this is false, the database is asked."""
         self.leaves = False
-        """The branch may leave advisory locks or prepared statements in the session, which outlive the transaction."""
+        """The branch may leave advisory locks, prepared statements or codecs, which outlive the transaction."""
         self.locks = False
         """The branch may hold an advisory lock or a table lock, neither of which gives it a transaction id."""
         self._begin_again = begin_again
@@ -97,7 +97,7 @@ class PostgresBranch(Publishes):
         """Runs SQL, and returns the last command tag, such as `UPDATE 1`. Several statements can take no arguments."""
         if self._unused and _COMES_FIRST.match(query):
             return await self._execute_first(query, *arguments)
-        await self._check_fractions(query, [arguments])
+        await check_fractions(self._live_connection(), query, [arguments])
         tag = str(await self._savepoints.run(query, self._usable(query).execute, query, *arguments))
         self.wrote = self.wrote or _CHANGED.match(tag) is not None
         return tag
@@ -106,13 +106,13 @@ class PostgresBranch(Publishes):
     async def executemany(self, query: str, rows: Sequence[Sequence[Any]]) -> None:
         """Runs one statement for each of `rows`."""
         rows = list(rows)  # a generator can only be read once
-        await self._check_fractions(query, rows)
+        await check_fractions(self._live_connection(), query, rows)
         await self._savepoints.run(query, self._usable(query).executemany, query, rows)
 
     @statement
     async def fetch(self, query: str, *arguments: Any) -> list[Any]:
         """Runs a query, and returns all rows."""
-        await self._check_fractions(query, [arguments])
+        await check_fractions(self._live_connection(), query, [arguments])
         rows: list[Any] = await self._savepoints.run(query, self._usable(query).fetch, query, *arguments)
         self._returned(query, bool(rows))
         return rows
@@ -120,7 +120,7 @@ class PostgresBranch(Publishes):
     @statement
     async def fetchrow(self, query: str, *arguments: Any) -> Any:
         """Runs a query, and returns the first row, or None."""
-        await self._check_fractions(query, [arguments])
+        await check_fractions(self._live_connection(), query, [arguments])
         row = await self._savepoints.run(query, self._usable(query).fetchrow, query, *arguments)
         self._returned(query, row is not None)
         return row
@@ -180,11 +180,6 @@ class PostgresBranch(Publishes):
                 return str(await connection.execute(query, *arguments))
             await self._begin_again(query)
             return "SET"
-
-    async def _check_fractions(self, query: str, rows: Sequence[Sequence[Any]]) -> None:
-        if has_fraction(rows):
-            # The statement is cached, so running it afterwards needs no further round trip to prepare it.
-            check_fractions(await self._usable(query)._prepare(query, use_cache=True), rows)  # noqa: SLF001
 
     async def _isolation_level(self) -> str:
         """Returns the level in upper case. The operation's choice comes first, because a sandbox does not apply it."""

@@ -36,6 +36,12 @@ HELD: Final = frozenset({LOCK_TIMEOUT, STATEMENT_TIMEOUT, DEADLOCK, SERIALIZATIO
 
 TABLE: Final = "outlast_branches"
 
+ENDED_IN_BLOCK: Final = (
+    "the branch's transaction was ended within its block, so its work cannot be prepared. Use savepoints instead of "
+    "COMMIT and ROLLBACK, also in libraries that use the connection; work that a COMMIT has committed stays committed"
+)
+"""The message for an application that has ended an enlisted connection's transaction."""
+
 _REASONS: Final[Mapping[str, tuple[str, bool]]] = {
     SERIALIZATION_FAILURE: ("serialization_failure", True),
     DEADLOCK: ("deadlock", True),

@@ -7,53 +7,86 @@ wants that of a factor, so it is an error. Elsewhere, a program may rely on the 
 
 import logging
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from decimal import Decimal
+from fractions import Fraction
 from functools import lru_cache
 from typing import Any, Final
+
+from ..calls.write_recognition import code_of
 
 _log = logging.getLogger(__name__)
 
 _INTEGERS: Final = frozenset({"int2", "int4", "int8"})
+_FRACTIONAL: Final = (float, Decimal, Fraction)
 _ADVICE: Final = "round the value, or write CAST(... AS numeric) around the parameter"
 
-_PARAMETER: Final = r"\$(\d+)(?:\s*::\s*\w+)?"
-_TERM: Final = rf"(?:{_PARAMETER}|\(\s*(?:\d+\s*[-+]\s*)?{_PARAMETER}(?:\s*[-+]\s*\d+)?\s*\))"
-_FACTOR: Final = re.compile(rf"(?<=[*/])\s*{_TERM}|{_TERM}(?=\s*(?:\*(?!/)|/(?!\*)))")
-"""A parameter next to * or /, either alone or as in `(1 - $2)`."""
-_COMMENT: Final = re.compile(r"/\*.*?\*/", re.DOTALL)
+_CAST: Final = re.compile(r"::\s*\w+")
+_OPERAND: Final = re.compile(r"\$\d+|\{[\d,]*\}")
+"""A parameter, or an expression that `_factors` has replaced with the numbers of its parameters."""
+_INNERMOST: Final = re.compile(r"\w*\(([^()]*)\)")
+_CONDITION: Final = re.compile(r"[<>=]|\bSELECT\b", re.IGNORECASE)
+_FACTOR: Final = re.compile(rf"(?<=[*/])\s*(?:{_OPERAND.pattern})|(?:{_OPERAND.pattern})(?=\s*[*/])")
+_NUMBER: Final = re.compile(r"\d+")
 
 
-def has_fraction(rows: Iterable[Any]) -> bool:
-    """Whether any row of parameters has a fraction. Malformed rows are left for the driver to reject."""
-    return any(_is_fraction(value) for row in rows if isinstance(row, list | tuple) for value in row)
+async def check_fractions(connection: Any, query: str, rows: Sequence[Any], *, strict: bool = False) -> bool:
+    """Raises `ValueError` or logs a warning if asyncpg would truncate a value in one of the rows of parameters.
 
-
-def check_fractions(prepared: Any, rows: Iterable[Any], *, strict: bool = False) -> None:
-    """Raises `ValueError` or logs a warning if the prepared statement would truncate a value in one of the rows.
-
-    strict: raise for every parameter, and not only for factors.
+    Returns True if the connection's cached statements were outdated, and have been dropped.
+    strict: raise for every truncated parameter, and not only for factors.
     """
-    for index in {index for row in rows for index, value in enumerate(row) if _is_fraction(value)}:
-        types = prepared.get_parameters()
-        if index >= len(types) or types[index].name not in _INTEGERS:
-            continue
-        if strict or index + 1 in _factors(prepared.get_query()):
+    # Malformed rows are left for the driver to reject.
+    numbers = {
+        n for row in rows if isinstance(row, list | tuple) for n, each in enumerate(row, 1) if _is_fraction(each)
+    }
+    if not numbers:
+        return False
+    cached = _integers(await connection._prepare(query, use_cache=True), numbers)  # noqa: SLF001
+    if not cached:
+        return False
+    # A migration may have changed the column's type, and the cached statement keeps the old one.
+    current = _integers(await connection.prepare(query), numbers)
+    if current != cached:
+        await connection.reload_schema_state()
+    for number in sorted(current):
+        if strict or number in _factors(query):
             raise ValueError(
-                f"parameter ${index + 1} is a fraction, but PostgreSQL expects an integer there, so the driver "
+                f"parameter ${number} is a fraction, but PostgreSQL expects an integer there, so the driver "
                 f"would truncate it: {_ADVICE}"
             )
-        _warn_once(prepared.get_query(), index + 1)
+        _warn_once(query, number)
+    return current != cached
 
 
-def _is_fraction(value: object) -> bool:
+def _is_fraction(value: Any) -> bool:
     if isinstance(value, Decimal):
         return value.is_finite() and value != value.to_integral_value()
-    return isinstance(value, float) and value % 1 > 0
+    return isinstance(value, _FRACTIONAL) and bool(value % 1 > 0)
 
 
+def _integers(prepared: Any, numbers: set[int]) -> set[int]:
+    return {number for number, kind in enumerate(prepared.get_parameters(), 1) if kind.name in _INTEGERS} & numbers
+
+
+@lru_cache(maxsize=1024)
 def _factors(query: str) -> set[int]:
-    return {int(number) for match in _FACTOR.findall(_COMMENT.sub(" ", query)) for number in match if number}
+    """The numbers of the parameters next to * or /, alone or within an operand such as `(1 - coalesce($2, 0))`."""
+    found: set[int] = set()
+
+    def reduced(group: re.Match[str]) -> str:
+        found.update(_numbers(_FACTOR.findall(group[1])))
+        inside = () if _CONDITION.search(group[1]) else _numbers(_OPERAND.findall(group[1]))
+        return f"{{{','.join(map(str, inside))}}}"
+
+    code, count = f"({_CAST.sub('', code_of(query))})", 1
+    while count:
+        code, count = _INNERMOST.subn(reduced, code)
+    return found
+
+
+def _numbers(operands: Iterable[str]) -> list[int]:
+    return [int(number) for operand in operands for number in _NUMBER.findall(operand)]
 
 
 @lru_cache(maxsize=1024)

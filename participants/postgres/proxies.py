@@ -11,6 +11,7 @@ from .savepoints import Savepoints, mentions_savepoints
 
 _RUN_SQL: Final = frozenset({"execute", "executemany", "fetch", "fetchmany", "fetchrow", "fetchval"})
 _COPY_IN: Final = frozenset({"copy_records_to_table", "copy_to_table"})
+_CHANGE_CODECS: Final = frozenset({"set_builtin_type_codec", "set_type_codec"})
 
 
 class ConnectionProxy(_ConnectionProxy):  # type: ignore[misc]  # asyncpg has no type annotations
@@ -18,11 +19,13 @@ class ConnectionProxy(_ConnectionProxy):  # type: ignore[misc]  # asyncpg has no
 
     __slots__ = ("__weakref__", "_branch", "_savepoints", "_target")
 
-    def __init__(self, branch: object, connection: Any, savepoints: Savepoints) -> None:
+    def __init__(self, branch: Any, connection: Any, savepoints: Savepoints) -> None:
         self._branch, self._target, self._savepoints = branch, connection, savepoints
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._target, name)
+        if name in _CHANGE_CODECS:
+            self._branch.leaves = True  # later operations on this connection would encode their values differently
         if name in _COPY_IN:
             return partial(self._copy_in, found)
         if name not in _RUN_SQL:
@@ -32,6 +35,12 @@ class ConnectionProxy(_ConnectionProxy):  # type: ignore[misc]  # asyncpg has no
     async def prepare(self, query: str, **options: Any) -> Any:
         """Prepare a statement as asyncpg does, and track the savepoints that running it sets or rolls back."""
         return watched(await self._target.prepare(query, **options), self._savepoints)
+
+    def transaction(self, *, isolation: str | None = None, readonly: bool = False, deferrable: bool = False) -> Any:
+        """Returns a block that sets a savepoint, as asyncpg does inside a transaction."""
+        if isolation is not None or readonly or deferrable:
+            raise ValueError("a savepoint has no options: begin the operation with SET TRANSACTION instead")
+        return self._branch.transaction()
 
     def _run(self, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         query = arguments[0] if arguments else options.get("query", options.get("command", ""))

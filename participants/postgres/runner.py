@@ -61,6 +61,9 @@ Before PostgreSQL 18, a deferred trigger runs as the role that is current when i
 security could hide the rows that the trigger has to check.
 """
 
+_WRONG_ARGUMENT_COUNT: Final = "the server expects"
+"""Begins the message for a mistake that asyncpg reports with the same class as a lost connection."""
+
 _SAVE_ROLE: Final = (
     "SELECT set_config('outlast.session_user', session_user, true),"
     " set_config('outlast.role', current_setting('role'), true)"
@@ -177,6 +180,9 @@ class Runner:
             connection.terminate()
             raise Refuse("too_slow", retryable=True) from error
         except LOST as error:
+            if str(error).startswith(_WRONG_ARGUMENT_COUNT) and not connection.is_closed():
+                await self._require_own(connection, session, about)
+                raise refusal_of(error, key) from error
             if not connection.is_closed():  # the operation has lost another connection, or has misused this one
                 _log.error("the work of %s failed, and may be tried again", about, exc_info=error)
             connection.terminate()

@@ -4,19 +4,27 @@ The statements on the connection are the same as in `application`. The library's
 psycopg's `transaction`) keeps the application from ending the transaction.
 """
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Final
 
 from ..sync_enlisted import OnDjango, OnSession, SyncEnlisted
 from .deadline import TIMEOUTS_QUERY, limit_statements
+from .errors import ENDED_IN_BLOCK
 from .names import literal, marker_statement, session_name, transaction_name
+
+_log = logging.getLogger(__name__)
+
+_USABLE: Final = (0, 2)
+"""libpq's transaction statuses "idle" and "in a transaction"."""
 
 
 class SyncPostgres(SyncEnlisted):
     """A branch on a psycopg connection or pool."""
 
     _WHY_IN_TRANSACTION = "as it is after any statement: commit before you enlist it"
+    _is_open = False
 
     def begin(self, gid: str, branch: str, left_s: float) -> Any:
         """Opens the branch's transaction, and names the session after the branch."""
@@ -30,15 +38,32 @@ class SyncPostgres(SyncEnlisted):
         if self._isolation is not None:
             statements.append(f"SET TRANSACTION ISOLATION LEVEL {self._isolation.replace('_', ' ')}")
         self._execute("; ".join(statements))
+        self._is_open = True
         return given
 
     def _prepare(self) -> None:
+        was_ended, self._is_open = self._was_ended(), False
+        if was_ended:
+            raise RuntimeError(ENDED_IN_BLOCK)
         if self._driver.info.parameter_status("application_name") != self._name:
             raise RuntimeError(
                 "the branch's transaction was ended within its block, or a statement in it failed: to go on after an "
                 "error, use a savepoint (`atomic` in Django)"
             )
         self._execute(f"{self._last}; BEGIN" if self._always_commits else self._last)
+
+    def roll_back(self) -> None:
+        """Also reports a COMMIT in the block, which the application's own exception would hide."""
+        was_ended, self._is_open = self._was_ended(), False
+        if was_ended:
+            _log.warning("%s", ENDED_IN_BLOCK)
+        super().roll_back()
+
+    def _was_ended(self) -> bool:
+        """Whether the application has certainly ended the transaction. A failed statement also resets the name."""
+        if not self._is_open or self._driver.closed or self._driver.info.transaction_status not in _USABLE:
+            return False
+        return bool(self._driver.info.parameter_status("application_name") != self._name)
 
     @property
     def _always_commits(self) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequen
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import Any, Final, Self, cast
+from typing import Any, Final, Self, TypeAlias, cast
 
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, create_async_engine
@@ -19,12 +19,14 @@ from sqlalchemy.util import greenlet_spawn
 from ..calls.rollbacks import RollbackGuard
 from ..calls.write_recognition import Effect, effect_of, effect_with_result
 from ..operations import Refuse
-from ..postgres.fractions import check_fractions, has_fraction
+from ..postgres.fractions import check_fractions
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
 from .session_block import NESTED, BranchSession, Savepoints, SessionBlock
 
 _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
 """From the weakest to the strongest."""
+
+_Decoder: TypeAlias = ColumnDecoder | CodecDecoder
 
 _lent: ContextVar[Any] = ContextVar("lent")
 """The object that the engine receives when it opens a connection."""
@@ -122,8 +124,8 @@ class AsyncpgConnection:
     async def executemany(self, query: str, rows: Sequence[Sequence[Any]]) -> None:
         """Runs one statement for each of `rows`."""
         self.block.guard.enter()
-        if self.rejects_fractions and has_fraction(rows):
-            check_fractions(await self._branch.prepare(query), rows, strict=True)
+        if self.rejects_fractions:
+            await check_fractions(self._branch.driver_connection(), query, rows, strict=True)
         await self._branch.executemany(query, rows)
 
     async def prepare(self, query: str, *, name: str | None = None) -> "_NestedStatement | _GuardedStatement":
@@ -131,25 +133,37 @@ class AsyncpgConnection:
         if (nested := NESTED.fullmatch(query)) is not None:
             return _NestedStatement(self.block, nested[1], nested[2])
         self.block.guard.enter()
-        prepared = await decoding_json(self._connection, partial(self._branch.prepare, query, name=name))
-        return _GuardedStatement(prepared, self.block.guard, effect_of(query), self.rejects_fractions)
+        prepare = partial(decoding_json, self._connection, partial(self._branch.prepare, query, name=name))
+
+        async def checked(prepared: _Decoder, arguments: Sequence[Any]) -> _Decoder:
+            connection = self._branch.driver_connection()
+            is_outdated = await check_fractions(connection, query, [arguments], strict=self.rejects_fractions)
+            return await prepare() if is_outdated else prepared
+
+        return _GuardedStatement(await prepare(), self.block.guard, effect_of(query), checked)
 
 
 class _GuardedStatement:
-    """Reports each run of a statement to the guard. SQLAlchemy caches it, so the branch only sees the first."""
+    """Reports each run of a statement to the guard. SQLAlchemy caches it, so the branch only sees the first.
+
+    checked: checks the arguments, and returns the statement that is to run with them.
+    """
 
     def __init__(
-        self, prepared: ColumnDecoder | CodecDecoder, guard: RollbackGuard, effect: Effect, rejects_fractions: bool
+        self,
+        prepared: _Decoder,
+        guard: RollbackGuard,
+        effect: Effect,
+        checked: Callable[[_Decoder, Sequence[Any]], Awaitable[_Decoder]],
     ) -> None:
-        self._prepared, self._guard, self._effect = prepared, guard, effect
-        self._rejects_fractions = rejects_fractions
+        self._prepared, self._guard, self._effect, self._checked = prepared, guard, effect, checked
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._prepared, name)
 
     async def fetch(self, *arguments: Any) -> Any:
-        check_fractions(self._prepared, [arguments], strict=self._rejects_fractions)
         await self._guard.wait_to_use_branch()
+        self._prepared = await self._checked(self._prepared, arguments)
         if self._effect is Effect.NONE:
             return await self._prepared.fetch(*arguments)
         return await self._guard.run_write(self._effect, self._prepared.fetch(*arguments), self._effect_given)

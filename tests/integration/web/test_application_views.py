@@ -605,6 +605,18 @@ async def test_django_reconnects_after_an_exception_has_interrupted_enlist(shop:
     assert shop.orders == [1]
 
 
+@pytest.mark.parametrize("commits", [False, True])
+async def test_a_commit_in_the_block_is_reported_even_if_the_block_raises(shop: Shop, caplog, commits) -> None:
+    def view() -> None:
+        with shop.psycopg(autocommit=True) as other, suppress(KeyError), shop.client.transaction() as tx:
+            with tx.enlist("shop", other):
+                other.execute("UPDATE stock SET available = 3" + ("; COMMIT" if commits else ""))
+            raise KeyError
+
+    await in_thread(view)
+    assert ("stays committed" in caplog.text) is (shop.tea == 3) is commits
+
+
 async def test_a_block_keeps_its_client_alive(shop: Shop) -> None:
     def view() -> None:
         with SyncClient([shop.node.url]).transaction() as tx, tx.enlist("shop", connection):

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -389,10 +390,12 @@ async def test_a_truncated_factor_is_an_error_and_another_truncation_is_a_warnin
         ("balance * $1", 0.5, 100, ["would truncate it"]),
         ("$1*balance", 1.5, 100, ["would truncate it"]),
         ("balance / (1 + $1)", 0.25, 100, ["would truncate it"]),
+        ("balance * (1 - coalesce($1, 0))", 0.25, 100, ["would truncate it"]),
         ("balance * $1", 2.0, 200, []),
         ("balance * CAST($1 AS numeric)", 0.5, 100, []),
         ("/* rounded down */ $1 /* on purpose */", 7.5, 7, ["the driver truncates"]),
         ("/* rounded down */ $1 /* on purpose */", 8.5, 8, []),
+        ("2 * (SELECT count(*) FROM account WHERE name = 'ann' AND balance > $1)", 0.5, 2, ["the driver truncates"]),
     ]:
         caplog.clear()
         gid = postgres_bench.gid()
@@ -400,6 +403,58 @@ async def test_a_truncated_factor_is_an_error_and_another_truncation_is_a_warnin
             await postgres_bench.commit(gid)
         assert await postgres_bench.balance("ann") == balance, to
         assert [each for each in ("would truncate it", "the driver truncates") if each in caplog.text] == logged, to
+
+
+@pytest.mark.parametrize("way", WAYS_TO_RUN)
+async def test_a_fraction_is_stored_after_a_migration_to_numeric(postgres_bench, caplog, way):
+    pricing = Operations()
+
+    @pricing.operation("price")
+    async def set_price(branch: Any, value: float) -> None:
+        await WAYS_TO_RUN[way](branch, "UPDATE price SET amount = $1", value)
+
+    await postgres_bench.other.execute("DROP TABLE IF EXISTS price; CREATE TABLE price AS SELECT 0 AS amount")
+    await postgres_bench.restart(pricing)
+    for value in (19, 19.5, 5.75):
+        gid = postgres_bench.gid()
+        assert isinstance(await postgres_bench.prepare(gid, op="price", value=value), Prepared)
+        await postgres_bench.commit(gid)
+        assert await postgres_bench.other.fetchval("SELECT amount FROM price") == value
+        await postgres_bench.sql("ALTER TABLE price ALTER amount TYPE numeric(10, 2)")
+    assert "truncate" not in caplog.text
+
+
+async def test_habits_of_asyncpg_code_work_or_fail_clearly(postgres_bench):
+    habits = Operations()
+
+    @habits.operation("codec")
+    async def with_codec(branch: Any) -> Any:
+        await branch.connection.set_type_codec("jsonb", encoder=json.dumps, decoder=json.loads, schema="pg_catalog")
+        return await branch.fetchval("SELECT jsonb_typeof($1::jsonb)", {})
+
+    @habits.operation("text")
+    async def without_codec(branch: Any) -> Any:
+        return await branch.fetchval("SELECT jsonb_typeof($1::jsonb)", "{}")
+
+    @habits.operation("nested")
+    async def nested(branch: Any) -> Any:
+        with suppress(KeyError):
+            async with branch.connection.transaction():
+                await branch.connection.execute("UPDATE account SET balance = 0")
+                raise KeyError
+        return await branch.fetchval("SELECT balance FROM account WHERE name = 'ann'")
+
+    @habits.operation("miscount")
+    async def miscount(branch: Any) -> None:
+        await branch.execute("SELECT $1::int", 1, 2)
+
+    await postgres_bench.restart(habits)
+    for op, result in [("codec", b'"object"'), ("text", b'"object"'), ("nested", b"100")]:
+        gid = postgres_bench.gid()
+        assert (await postgres_bench.prepare(gid, op=op)).result == result
+        await postgres_bench.abort(gid)
+    refusal = await postgres_bench.prepare(postgres_bench.gid(), op="miscount")
+    assert (refusal.reason, refusal.retryable) == ("operation_failed", False)
 
 
 async def test_a_failed_flush_is_reported_with_its_own_error(database, caplog):
