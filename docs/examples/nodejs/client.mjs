@@ -15,6 +15,7 @@ async function submit(key, transaction) {
   while (Date.now() < deadline) {
     const [status, body] = await fetch(`${nodes[failures % nodes.length]}/v1/transactions`, {
       ...request,
+      redirect: "manual",
       signal: AbortSignal.timeout(5000),
     })
       .then(async (response) => [response.status, await response.json()])

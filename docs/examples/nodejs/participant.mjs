@@ -156,7 +156,8 @@ async function resolveInDoubt() {
     if (Date.now() / 1000 - branch.prepared_at < IN_DOUBT_AFTER_S) continue;
     for (const node of NODES.split(",").filter(Boolean)) {
       try {
-        const response = await fetch(`${node}/v1/outcomes/${branch.gid}`, { headers, signal: AbortSignal.timeout(2000) });
+        const options = { headers, redirect: "manual", signal: AbortSignal.timeout(2000) };
+        const response = await fetch(`${node}/v1/outcomes/${branch.gid}`, options);
         const { outcome } = await response.json();
         if (response.status === 200 && ["committed", "aborted"].includes(outcome)) {
           await finish(outcome, { ...branch, epoch: 0 });
