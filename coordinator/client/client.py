@@ -239,7 +239,6 @@ class Client:
         protocol: str | None = None,
         since: datetime | str | None = None,
         until: datetime | str | None = None,
-        key: str | None = None,
         page: int = 100,
     ) -> AsyncIterator[TransactionResult]:
         """Iterate over the retained transactions that match all given filters, newest first.
@@ -248,13 +247,12 @@ class Client:
         text: a gid, or text to search for in keys, names, reasons, notes, results and retained payloads.
         since, until: the range of end times, or of start times for open transactions. `since` is inclusive and `until`
             is exclusive. Without a time zone, a `datetime` is local time and a string is UTC.
-        key: the exact idempotency key of a transaction.
 
         Pages of at most `page` transactions are fetched on demand. Raises `InvalidRequest`, `NotAllowed`,
         `Unavailable`.
         """
         asked: dict[str, object] = {"limit": page, "state": state, "text": text, "participant": participant}
-        asked |= {"protocol": protocol, "since": _in_utc(since), "until": _in_utc(until), "key": key}
+        asked |= {"protocol": protocol, "since": _in_utc(since), "until": _in_utc(until)}
         query = {name: str(value) for name, value in asked.items() if value is not None}
         while True:
             path = f"/v1/transactions?{urlencode(query)}"

@@ -53,13 +53,13 @@ class _LoopWithoutThreads(asyncio.SelectorEventLoop):
 
         def look() -> None:
             try:
-                told = found.set_result, unpatched(socket, "getaddrinfo")(*args, **kwargs)
+                told = found.set_result, _real(socket, "getaddrinfo")(*args, **kwargs)
             except Exception as error:  # noqa: BLE001  # passed on to the caller
                 told = found.set_exception, error
             with suppress(RuntimeError):  # the loop was closed meanwhile
                 self.call_soon_threadsafe(tell, *told)
 
-        unpatched(_thread, "start_new_thread")(look, ())
+        _real(_thread, "start_new_thread")(look, ())
         return await found
 
 
@@ -120,7 +120,7 @@ class LoopBeside:
     """A running event loop, in a thread of its own."""
 
     def __init__(self) -> None:
-        self._selector = unpatched(selectors, "DefaultSelector")()
+        self._selector = _real(selectors, "DefaultSelector")()
         self.loop = _LoopWithoutThreads(self._selector)
         self._begin_thread()
 
@@ -159,7 +159,7 @@ class LoopBeside:
     def leave_alone(self) -> None:
         """After a fork, detach the child's copy so that nothing done with it can affect the parent."""
         if sys.platform == "linux":  # on other systems a child does not inherit the selector
-            with unpatched(select, "epoll")() as own:
+            with _real(select, "epoll")() as own:
                 os.dup2(own.fileno(), self._selector.fileno(), inheritable=False)
 
 
@@ -168,7 +168,7 @@ class _BesideGreenlets(LoopBeside):
 
     def _begin_thread(self) -> None:
         self._thread_id = 0
-        unpatched(_thread, "start_new_thread")(self._run, ())
+        _real(_thread, "start_new_thread")(self._run, ())
 
     def _run(self) -> None:
         self._thread_id = threading.get_native_id()
@@ -219,7 +219,7 @@ def loop_beside() -> LoopBeside:
     return _BesideGreenlets() if monkey is not None and monkey.is_module_patched("threading") else LoopBeside()
 
 
-def unpatched(module: ModuleType, name: str) -> Any:
+def _real(module: ModuleType, name: str) -> Any:
     """The original attribute `name` of a standard library module, even if gevent has patched it."""
     monkey = sys.modules.get("gevent.monkey")
     return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)

@@ -7,5 +7,6 @@ payload        how an event travels in a saga step
 batches        how several events share one saga
 subscribers    under which names services receive each topic
 absences       how long events have had no subscriber
+conflicts      events that are blocked by another saga
 first_cluster  which of the configured nodes deliver the events
 """

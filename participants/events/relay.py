@@ -36,6 +36,7 @@ from ..prepared.batcher import Batcher
 from ..settings import ServerSettings
 from .absences import Absences
 from .batches import BATCH_WITHIN_S, BatchSize, batch_payload
+from .conflicts import Conflicts
 from .event import DELIVERED, is_key
 from .first_cluster import Listing, nodes_of_first_cluster
 from .outbox import Census, Count, Outbox, Waiting
@@ -122,6 +123,7 @@ class Relay:
         self._given: Sequence[str] = ()
         """The discovered nodes at the time when the client was created."""
         self._subscribers = Subscribers()
+        self._conflicts = Conflicts()
         self._listeners: Mapping[str, Collection[str]] = {}
         """The subscribers of each topic."""
         self._batched: Mapping[str, Collection[str]] = {}
@@ -227,15 +229,10 @@ class Relay:
 
     def _warn(self, which: str, why: str) -> None:
         """Logs why events are delayed, at most once per `_WARN_AGAIN_S`."""
-        if self._may_warn(which):
-            _log.warning("events%s are delayed: %s", which, why)
-
-    def _may_warn(self, about: str) -> bool:
         now_s = asyncio.get_running_loop().time()
-        if now_s < self._warn_at_s[about]:
-            return False
-        self._warn_at_s[about] = now_s + _WARN_AGAIN_S
-        return True
+        if now_s >= self._warn_at_s[which]:
+            self._warn_at_s[which] = now_s + _WARN_AGAIN_S
+            _log.warning("events%s are delayed: %s", which, why)
 
     # --------------------------------------------------------------------------------------------- polling
 
@@ -507,46 +504,19 @@ class Relay:
             if saga.ended:
                 # The deleted row has reappeared after a failover or a crash.
                 await self._end([event.id], listener)
-        except KeyReused:
-            await self._explain_conflict(listener, event)
+        except KeyReused as error:
+            if listener in self._reachable:  # otherwise the other saga has a good reason to wait
+                self._conflicts.note(listener, event, error.detail, asyncio.get_running_loop().time())
             if event.topic in self._batched.get(listener, ()):
                 # The event may be in a batch from before a restart. Nobody tells this relay if that batch is split.
                 await asyncio.sleep(BATCH_WITHIN_S)
                 self._release(listener, event.id)
+            else:
+                _log.info("the delivery of event %s was started by another participant of this database", event.id)
         except (Unavailable, ClientError) as error:
             self._warn(f" for {listener}", f"{event.topic} about {event.key}, {event.id}: {error}")
             await asyncio.sleep(_AGAIN_S)
             self._release(listener, event.id)
-
-    async def _explain_conflict(self, listener: str, event: Waiting) -> None:
-        """Logs why a different saga has the idempotency key of this delivery, if that needs an operator."""
-        assert self._client is not None, "the client has listed the subscribers"
-        try:
-            holders = [saga async for saga in self._client.list(key=_key_of(event, listener))]
-            if not holders or holders[0].key != _key_of(event, listener):
-                return  # a batch covers the key, or has just released it
-            saga, publisher = holders[0], holders[0].branches[-1].participant
-            is_stale = saga.ended and event.id in await self._outbox.left(listener, [event.id])
-        except (Unavailable, ClientError) as error:
-            self._warn(f" for {listener}", f"event {event.id} conflicts with a saga that cannot be looked up: {error}")
-            return
-        if is_stale and self._may_warn(f"reused id for {listener}"):
-            _log.error(
-                "ALARM: event %s (topic %s, key %s) cannot be delivered to %s, because %s has delivered a different "
-                "event with the same id. Later events with this key wait until you change the id in outlast_delivery; "
-                "see `outlast help EVENTS`",
-                event.id,
-                event.topic,
-                event.key,
-                listener,
-                saga.gid,
-            )
-        elif not saga.ended and publisher != self._settings.name and publisher not in self._reachable:
-            self._warn(
-                f" for {listener}",
-                f"{saga.gid} was started by {publisher}, which uses the same database and does not respond. If that is "
-                f"this service's former name, run `outlast participants move {publisher} URL` with this service's URL",
-            )
 
 
 def _gave_up(which: str, events: int) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -225,9 +226,9 @@ def test_a_publisher_that_restarts_during_a_stuck_batch_notices_the_split(caplog
         await eventually(lambda: len(stock.told) == 3, "the events are sent again", within_s=30)
         await world.delivered(1, 2, 3)
 
+    caplog.set_level(logging.INFO, "outlast.participants.events.relay")
     play(main)
-    assert "ALARM" not in caplog.text
-    assert "was started by" not in caplog.text
+    assert "another participant" not in caplog.text
 
 
 @pytest.mark.parametrize("seed", range(2))

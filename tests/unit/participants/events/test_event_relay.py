@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from outlast.coordinator.client import Client
+from outlast.participants.events.conflicts import BLOCKED_S
 from outlast.participants.events.outbox import Waiting
 from outlast.participants.events.relay import DELIVERED, UNHEARD_S
 from tests.support.virtual_events import MemoryOutbox, Orders, Row, World, disturbed, play
@@ -132,7 +133,8 @@ def test_an_event_with_the_id_of_a_delivered_one_raises_an_alarm(caplog: pytest.
         number = outbox.publish("placed", key="7")
         await world.delivered(number)
         outbox.outbox[number] = Row("paid", "7", time.time())  # the number determines the id
-        await eventually(lambda: said(caplog, "has delivered a different event with the same id"), within_s=30)
+        await eventually(lambda: said(caplog, "the event reuses an id"), within_s=2 * BLOCKED_S)
+        assert "belongs to one-" in caplog.text
         outbox.delivery[next(outbox.numbers), "stock"] = outbox.delivery.pop((number, "stock"))
         await world.delivered(1, 2)
 
@@ -151,7 +153,7 @@ def test_a_renamed_publisher_says_how_to_finish_its_deliveries(caplog: pytest.Lo
         await world.register("one", "orders.too", name="sales")
         await world.serve("orders.too", world.orders, name="sales", coordinators=(world.url("one"),))
         world.stock.refuses = lambda: False
-        await eventually(lambda: said(caplog, "outlast participants move orders URL"), within_s=180)
+        await eventually(lambda: said(caplog, "this service's former name"), within_s=2 * BLOCKED_S)
         await world.register("one", "orders.too", name="orders")
         await world.delivered(1, 2)
 
