@@ -386,7 +386,7 @@ class Operations:
         renamed = [(unknown, list(left_out))] if unknown and left_out else []
         stored = None if result is None else json_value(result)
         if any(each in bare_types(operation.returns) for each in bare_types(after.done.hint) if each is not NoneType):
-            renamed += islice(renamed_fields(after.done.hint, stored), 1)  # a fresh result would have every field
+            renamed += islice(renamed_fields(after.done.hint, stored), 1)
         done = None if result is None else after.done.restore(stored, f"{after.name}: done")
         writes = operation.outside_writes(refusable=False)
 

@@ -4,9 +4,10 @@ The interpreter reports such a coroutine by calling a function in the `warnings`
 The warning itself is not reliable enough: filters may hide it, and by default it appears only once for each line.
 """
 
-import _thread
 import asyncio
 import gc
+import sys
+import threading
 import warnings
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -14,8 +15,6 @@ from contextvars import ContextVar
 from functools import cache, partial, wraps
 from types import CoroutineType
 from typing import Any, Final, TypeVar
-
-from outlast.coordinator.client.loops import unpatched
 
 from .patching import Method, wrap_method
 
@@ -35,8 +34,15 @@ for _phase in ("start", "stop"):
 _latest: Final = _Latest()
 """The details that the garbage collector has last reported, in any thread."""
 
-_in_thread: Final = unpatched(_thread, "_local")()
-"""The details of this thread's last collection, as `start` and `stop`. gevent's own class fails at exit."""
+
+def _thread_local() -> Any:
+    """Avoids gevent's replacement, which fails in the collections at exit."""
+    monkey = sys.modules.get("gevent.monkey")
+    return threading.local() if monkey is None else monkey.get_original("threading", "local")()
+
+
+_in_thread: Final = _thread_local()
+"""The details of this thread's last collection, as the attributes `start` and `stop`."""
 
 
 @cache

@@ -31,12 +31,17 @@ class _Watch:
         if self.is_over or self.call.restarts or is_collected():
             return self.call.restarts
         what = f"called {getattr(coroutine, '__qualname__', coroutine)}() without await, so it did not run"
-        own = (self.owner, *self.arguments, *getattr(self.owner, "__dict__", {}).values(), *_globals_of(self.method))
+        own = (self.owner, *self.arguments, *_attributes_of(self.owner), *_globals_of(self.method))
         if holds(coroutine, [each for each in own if not isinstance(each, _VALUES)]):
             self.mistake = self.mistake or what
             return True
         self.call.alarm(what, is_loss=True)
         return False
+
+
+def _attributes_of(owner: object) -> list[object]:
+    namespaces = [getattr(each, "__dict__", {}) for each in (owner, *type(owner).__mro__)]
+    return [value for namespace in namespaces for name, value in namespace.items() if not name.startswith("__")]
 
 
 def _globals_of(method: Any) -> list[object]:

@@ -167,7 +167,7 @@ class PostgresWork(Enlisted):
         self._statement = statement
         self._timeouts_ms = timeouts_ms
         self._deferred: list[str] = []
-        self._prepared = False
+        self._prepared = self._has_tried_to_prepare = False
 
     @property
     def is_connected(self) -> bool:
@@ -192,6 +192,7 @@ class PostgresWork(Enlisted):
     async def prepare(self) -> None:
         """Inserts the marker and prepares the transaction. Raises asyncpg's errors."""
         self._watch.require_awaited()
+        self._has_tried_to_prepare = True
         if not self.connection.is_in_transaction():
             raise _ended_early()
         try:
@@ -222,7 +223,8 @@ class PostgresWork(Enlisted):
             await self._transaction.rollback()
         else:
             # The transaction was ended without asyncpg's knowledge, so asyncpg cannot reuse the connection.
-            _log.warning("%s", ENDED_IN_BLOCK)
+            if not self._has_tried_to_prepare:  # `prepare` raises its own error
+                _log.warning("%s", ENDED_IN_BLOCK)
             self.connection.terminate()
 
     def _break_off(self) -> None:

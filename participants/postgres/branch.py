@@ -12,7 +12,7 @@ from ..events.event import Publishes
 from ..manager import BranchId
 from .fractions import check_fractions
 from .savepoints import SavepointBlock, Savepoints
-from .sync_branch import SyncPostgresBranch
+from .sync_branch import SyncPostgresBranch, collected
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession
@@ -105,7 +105,7 @@ class PostgresBranch(Publishes):
     @statement
     async def executemany(self, query: str, rows: Sequence[Sequence[Any]]) -> None:
         """Runs one statement for each of `rows`."""
-        rows = list(rows)  # a generator can only be read once
+        rows = collected(rows)
         await check_fractions(self._live_connection(), query, rows)
         await self._savepoints.run(query, self._usable(query).executemany, query, rows)
 

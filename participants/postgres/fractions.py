@@ -21,12 +21,13 @@ _INTEGERS: Final = frozenset({"int2", "int4", "int8"})
 _FRACTIONAL: Final = (float, Decimal, Fraction)
 _ADVICE: Final = "round the value, or write CAST(... AS numeric) around the parameter"
 
-_CAST: Final = re.compile(r"::\s*\w+")
-_OPERAND: Final = re.compile(r"\$\d+|\{[\d,]*\}")
-"""A parameter, or an expression that `_factors` has replaced with the numbers of its parameters."""
-_INNERMOST: Final = re.compile(r"\w*\(([^()]*)\)")
+_OPERAND: Final = re.compile(r"(?:\$\d++|\{[\d,]*\})(?!\s*::)")
+"""A parameter, or a group that `_factors` has replaced with its parameters' numbers. A cast shows an intention."""
+_INNERMOST: Final = re.compile(r"(\w*)\(([^()]*)\)")
+_PASS_THROUGH: Final = frozenset({"", "abs", "coalesce", "greatest", "least", "nullif"})
+"""The functions whose result is about the same as an argument."""
 _CONDITION: Final = re.compile(r"[<>=]|\bSELECT\b", re.IGNORECASE)
-_FACTOR: Final = re.compile(rf"(?<=[*/])\s*(?:{_OPERAND.pattern})|(?:{_OPERAND.pattern})(?=\s*[*/])")
+_FACTOR: Final = re.compile(rf"(?<=[*/])\s*(?:{_OPERAND.pattern})|(?:{_OPERAND.pattern})(?=\s*\*)")
 _NUMBER: Final = re.compile(r"\d+")
 
 
@@ -38,7 +39,11 @@ async def check_fractions(connection: Any, query: str, rows: Sequence[Any], *, s
     """
     # Malformed rows are left for the driver to reject.
     numbers = {
-        n for row in rows if isinstance(row, list | tuple) for n, each in enumerate(row, 1) if _is_fraction(each)
+        number
+        for row in rows
+        if isinstance(row, list | tuple)
+        for number, value in enumerate(row, 1)
+        if isinstance(value, _FRACTIONAL) and _is_fraction(value)
     }
     if not numbers:
         return False
@@ -62,7 +67,7 @@ async def check_fractions(connection: Any, query: str, rows: Sequence[Any], *, s
 def _is_fraction(value: Any) -> bool:
     if isinstance(value, Decimal):
         return value.is_finite() and value != value.to_integral_value()
-    return isinstance(value, _FRACTIONAL) and bool(value % 1 > 0)
+    return bool(value % 1 > 0)
 
 
 def _integers(prepared: Any, numbers: set[int]) -> set[int]:
@@ -71,15 +76,17 @@ def _integers(prepared: Any, numbers: set[int]) -> set[int]:
 
 @lru_cache(maxsize=1024)
 def _factors(query: str) -> set[int]:
-    """The numbers of the parameters next to * or /, alone or within an operand such as `(1 - coalesce($2, 0))`."""
+    """The numbers of the parameters that are factors or divisors, alone or as in `(1 - coalesce($2, 0))`."""
     found: set[int] = set()
 
     def reduced(group: re.Match[str]) -> str:
-        found.update(_numbers(_FACTOR.findall(group[1])))
-        inside = () if _CONDITION.search(group[1]) else _numbers(_OPERAND.findall(group[1]))
+        function, code = group.groups()
+        found.update(_numbers(_FACTOR.findall(code)))
+        is_opaque = function.lower() not in _PASS_THROUGH or _CONDITION.search(code)
+        inside = () if is_opaque else _numbers(_OPERAND.findall(code))
         return f"{{{','.join(map(str, inside))}}}"
 
-    code, count = f"({_CAST.sub('', code_of(query))})", 1
+    code, count = f"({code_of(query)})", 1
     while count:
         code, count = _INNERMOST.subn(reduced, code)
     return found

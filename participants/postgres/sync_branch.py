@@ -1,7 +1,7 @@
 """`SyncPostgresBranch`, the branch that a plain function receives in its thread."""
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +12,11 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from .branch import PostgresBranch
+
+
+def collected(rows: Iterable[Any]) -> Sequence[Any]:
+    """Returns rows of parameters in a form that can be read twice. A generator may reuse one list for all rows."""
+    return rows if isinstance(rows, list | tuple) else [tuple(row) if isinstance(row, list) else row for row in rows]
 
 
 class SyncPostgresBranch(SyncBranch["PostgresBranch"]):
@@ -31,7 +36,7 @@ class SyncPostgresBranch(SyncBranch["PostgresBranch"]):
     def executemany(self, query: str, rows: Sequence[Sequence[Any]]) -> None:
         """Runs one statement for each of `rows`."""
         # A generator may block, or use the branch itself, so it must run in this thread.
-        return self._statement(self.async_branch.executemany, query, list(rows))
+        return self._statement(self.async_branch.executemany, query, collected(rows))
 
     def fetch(self, query: str, *arguments: Any) -> list[Any]:
         """Runs a query, and returns all rows."""

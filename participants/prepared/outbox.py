@@ -173,7 +173,8 @@ class SqlOutbox:
             skipped = await self._transfer(connection, copies)
             if skipped:
                 copies = await self._with_distinct_ids(connection, copies, {copy.id for copy in skipped})
-                skipped = await self._transfer(connection, copies, duplicates={copy.id for copy in skipped})
+                duplicates = {copy.id for copy in skipped} | {copy.id for copy in copies if copy.has_new_id}
+                skipped = await self._transfer(connection, copies, duplicates)
             moved = skipped == []
         await self._reach_standbys()
         self._waiting_rows += len(copies) if moved else 0
@@ -211,9 +212,10 @@ class SqlOutbox:
         )
         first = {id_: (topic, key, data) for _, id_, topic, key, data in waiting}
         new_ids = {}
+        by_content: defaultdict[object, str] = defaultdict(lambda: str(uuid.uuid4()))
         for n, id_, topic, key, data in published:
             if first.setdefault(id_, (topic, key, data)) != (topic, key, data):
-                new_ids[n] = str(uuid.uuid4())
+                new_ids[n] = by_content[id_, topic, key, data]
                 report_reused_id(topic, key)
         return [
             copy._replace(id=new_ids[copy.source], has_new_id=True) if copy.source in new_ids else copy

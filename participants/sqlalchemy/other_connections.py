@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from typing import Any, Final
 from weakref import WeakSet
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, CursorResult, Engine, event
 
 from ..calls.write_recognition import is_write
 
@@ -40,6 +40,7 @@ def _check(connection: Connection, _sql: object, _rows: object, _row: object, _o
         connection not in _all_enlisted
         and engine not in _reported
         and any(each.engine is engine and not each.closed for each in _enlisted.get())
+        and isinstance(result, CursorResult)  # a sequence or a column default gives a plain value
         and is_write(result.context.statement)
     ):
         _reported.add(engine)

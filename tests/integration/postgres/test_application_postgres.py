@@ -86,6 +86,18 @@ class TestPostgres(ApplicationContract):
                 assert await connection.fetchval("SELECT 1") == 1
         await bank.over()
 
+    async def test_a_commit_in_the_block_is_reported_but_a_failed_prepare_is_not(self, bank, client, caplog):
+        async with bank.pool() as pool:
+            with pytest.raises(TransactionAborted):
+                async with client.transaction() as tx, tx.enlist("bank", pool) as connection:
+                    await connection.execute("LISTEN orders")
+            assert "stays committed" not in caplog.text
+            with suppress(KeyError):
+                async with client.transaction() as tx, tx.enlist("bank", pool) as connection:
+                    await connection.execute("COMMIT")
+                    raise KeyError
+            assert "stays committed" in caplog.text
+
     async def test_a_branch_may_change_and_reset_its_settings(self, bank: Bank, client: Client) -> None:
         async with bank.pool() as pool, client.transaction(wait="ended") as tx, tx.enlist("bank", pool) as connection:
             await connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE, NOT DEFERRABLE")

@@ -76,6 +76,8 @@ async def test_a_write_through_another_connection_of_an_enlisted_engine_is_repor
         async with tx.enlist("bank", engine, branch="second") as second:
             second.add(Account(name="second", balance=0))
         await run("SELECT 1")
+        async with engine.connect() as other:
+            assert await other.run_sync(lambda each: each.scalar(sqlalchemy.ColumnDefault(7))) == 7
     await run("UPDATE account SET balance = 90 WHERE name = 'ann'")
     assert "another of its connections" not in caplog.text
 

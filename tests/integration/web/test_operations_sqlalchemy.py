@@ -395,6 +395,8 @@ async def test_a_truncated_factor_is_an_error_and_another_truncation_is_a_warnin
         ("balance * CAST($1 AS numeric)", 0.5, 100, []),
         ("/* rounded down */ $1 /* on purpose */", 7.5, 7, ["the driver truncates"]),
         ("/* rounded down */ $1 /* on purpose */", 8.5, 8, []),
+        ("$1 / 2", 9.5, 4, ["the driver truncates"]),
+        ("2 * length(repeat('a', $1))", 3.5, 6, ["the driver truncates"]),
         ("2 * (SELECT count(*) FROM account WHERE name = 'ann' AND balance > $1)", 0.5, 2, ["the driver truncates"]),
     ]:
         caplog.clear()
@@ -444,12 +446,21 @@ async def test_habits_of_asyncpg_code_work_or_fail_clearly(postgres_bench):
                 raise KeyError
         return await branch.fetchval("SELECT balance FROM account WHERE name = 'ann'")
 
+    @habits.operation("rows")
+    async def reused_row(branch: Any) -> Any:
+        def rows(row):
+            for row[0] in (1, 2, 4):
+                yield row
+
+        await branch.executemany("UPDATE account SET balance = balance + $1 WHERE name = 'ann'", rows([0]))
+        return await branch.fetchval("SELECT balance FROM account WHERE name = 'ann'")
+
     @habits.operation("miscount")
     async def miscount(branch: Any) -> None:
         await branch.execute("SELECT $1::int", 1, 2)
 
     await postgres_bench.restart(habits)
-    for op, result in [("codec", b'"object"'), ("text", b'"object"'), ("nested", b"100")]:
+    for op, result in [("codec", b'"object"'), ("text", b'"object"'), ("nested", b"100"), ("rows", b"107")]:
         gid = postgres_bench.gid()
         assert (await postgres_bench.prepare(gid, op=op)).result == result
         await postgres_bench.abort(gid)

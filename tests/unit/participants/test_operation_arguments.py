@@ -17,6 +17,7 @@ import pydantic
 import pytest
 
 from outlast.coordinator.reading.json_text import json_of
+from outlast.coordinator.reading.renamed_fields import renamed_fields
 from outlast.participants.operations import After, Operations, Refuse, result_of
 
 LONG = "12345678901234567.891"
@@ -516,3 +517,23 @@ def test_a_compensation_raises_an_alarm_if_a_default_may_stand_in_for_a_renamed_
     assert not caplog.records
     assert cancelled("book", flights=[{"seats": 3}], note="") == 1
     assert "ignores the stored value of seats, and uses the default of count" in caplog.text
+
+
+class Receipt(TypedDict, total=False):
+    id: str
+    failure: str
+
+
+class Tagged(msgspec.Struct, tag=True, omit_defaults=True):
+    count: int = 1
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    count: int = 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored"), [(Receipt, {"id": "1", "more": 1}), (Tagged, {"type": "Tagged"}), (Open, {"more": 1})]
+)
+def test_a_class_that_may_omit_fields_is_not_taken_for_a_renamed_one(kind, stored):
+    assert list(renamed_fields(kind, stored)) == []

@@ -316,8 +316,16 @@ class GlobalWithoutAwait(Forwarding):
         STREAM.add("message")
 
 
+class SharedWithoutAwait(Forwarding):
+    shared = Stream()
+
+    async def do(self, branch, payload):
+        self.shared.add("message")
+
+
 @pytest.mark.parametrize(
-    "kind", [WithoutAwait, StoredWithoutAwait, PlainWithoutAwait, NewWithoutAwait, GlobalWithoutAwait]
+    "kind",
+    [WithoutAwait, StoredWithoutAwait, PlainWithoutAwait, NewWithoutAwait, GlobalWithoutAwait, SharedWithoutAwait],
 )
 async def test_a_step_with_a_missing_await_is_not_done(opened, caplog, kind):
     async with opened(kind) as adapter:
