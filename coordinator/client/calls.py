@@ -321,7 +321,9 @@ def _gave_up(
     """The exception to raise after the last attempt. `what` describes the request and how it failed."""
     status, code = (None, None) if answer is None else (answer.status, answer.code)
     if perhaps_done:
-        return OutcomeUnknown(f"{what}; it may have been done", code=code, status=status, key=key, gid=gid)
+        # The last response may say that nothing was done, which covers only that attempt.
+        text = f"{what}; it may have been done by one of the attempts"
+        return OutcomeUnknown(text, code=code, status=status, key=key, gid=gid)
     if answer is not None and status == 429:
         retry_after_s = answer.retry_after_s if answer.retry_after_s is not None else BACKOFF_MAX_S
         return Overloaded(f"{what}; nothing was done", code=code, status=status, retry_after_s=retry_after_s)

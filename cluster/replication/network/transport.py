@@ -227,8 +227,8 @@ class SocketTransport:
                     refusals = 0 if link.established else refusals + 1
                     if refusals == _REFUSALS:
                         _log.warning(
-                            "%s: %s refuses connections from this node: it may belong to another cluster, or list "
-                            "other nodes; its log shows why",
+                            "%s: %s refuses connections from this node: it may belong to another cluster, have another "
+                            "secret, or list other nodes; its log shows why",
                             self.node,
                             peer,
                         )
