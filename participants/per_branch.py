@@ -197,6 +197,7 @@ class PerBranchManager:
         self.__saved: dict[str, Horizon] = {}
         self.__ended = EndedSagas({})
         self.__learning = asyncio.Lock()
+        self.__identity: str | None = None
 
     async def prepare(self, branch: BranchId, payload: Any) -> Held | Unchanged:  # noqa: ARG002  # see the class
         """Does the work of a branch and makes it durable but not visible. Raises `Refuse` to vote no."""
@@ -229,10 +230,16 @@ class PerBranchManager:
         await self.__file.open()
         self.__cut_short.opened = time.monotonic()
         await self.__file.transact(lambda records: records.attempts.create())
+        self.__identity = f"record file {await self.__file.transact(Records.identity)}"
         self.__saved = await self.__file.transact(Records.horizons)
         self.__horizons = dict(self.__saved)
         self.__ended = EndedSagas(await self.__file.transact(lambda records: records.steps.sagas()))
         return await self.in_doubt()
+
+    @property
+    def database_identity(self) -> str | None:
+        """Lets the cluster notice a lost record file, or replicas that each have their own."""
+        return self.__identity
 
     async def in_doubt(self) -> Sequence[InDoubt]:
         """The prepared branches, oldest first."""

@@ -20,8 +20,8 @@ def changed_databases(registered: Iterable[Mapping[str, Any]], now: float) -> It
                 where=f"participant {each['name']}",
                 what="it has switched to another database; an ALARM in the leader's log names both",
                 todo=(
-                    "unless you have moved its data, check its DSN, and whether another service has registered under "
-                    "its name (`outlast help TROUBLESHOOTING`); this finding clears after an hour"
+                    "unless you have moved its data, check whether it has the wrong DSN, has lost its disk, or shares "
+                    "its name with another instance (`outlast help TROUBLESHOOTING`); this finding clears after an hour"
                 ),
                 since=since,
             )

@@ -25,6 +25,9 @@ class DatabaseChanges:
     def __init__(self) -> None:
         self._seen: dict[str, _Seen] = {}
 
+    def __contains__(self, name: str) -> bool:
+        return name in self._seen
+
     def note(self, name: str, epoch: int, reported: object) -> None:
         """Record the optional field `database` of a participant's response."""
         if not isinstance(reported, str):
@@ -36,7 +39,7 @@ class DatabaseChanges:
             self._seen[name] = _Seen(epoch, database, time.time_ns() // 1_000_000)
             _log.error(
                 "ALARM: participant %s now uses the database %r instead of %r. Unless you have moved its data, check "
-                "its DSN, and whether another service has registered under its name",
+                "whether it has the wrong DSN, has lost its disk, or shares its name with another instance",
                 name,
                 database,
                 before.database,

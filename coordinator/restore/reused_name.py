@@ -45,6 +45,9 @@ WAIT_S: Final = 1.0
 RETRY_S: Final = 0.1
 """The shortest time between two queries to one participant."""
 
+RECHECK_S: Final = 5.0
+"""How often a participant that is in use is asked again which database it uses. Transactions do not wait for that."""
+
 RESTORE_WAIT_S: Final = 2.0
 """How long a restore waits for the participants to report their epochs."""
 
@@ -76,7 +79,7 @@ class _Check:
 
 
 class NameCheck:
-    """Checks each participant in each epoch that this node leads, and after each registration. Not thread-safe."""
+    """Checks each participant once in each epoch that this node leads. Use it only on the event loop's thread."""
 
     def __init__(
         self, config: NodeConfig, ledger: Ledger, leadership: OwnLeadership, questions: ParticipantQueries
@@ -91,9 +94,9 @@ class NameCheck:
         self.databases = DatabaseChanges()
 
     def registered(self, name: str) -> None:
-        """Check a participant again before its next transaction, because it may have restarted on another database."""
+        """Ask the participant for its database at its next transaction, because it may have restarted on another."""
         if (check := self._checks.get(name)) is not None:
-            check.passed = False
+            check.asked_at = -inf
 
     async def stop(self) -> None:
         """Cancel the queries in progress."""
@@ -153,6 +156,8 @@ class NameCheck:
                 check = self._checks[name] = _Check(participant.url, epoch)
             if not check.passed:
                 found[name] = check
+            elif name in self.databases and asyncio.get_running_loop().time() >= check.asked_at + RECHECK_S:
+                self._ask(participant, check)
         return found
 
     def _ask(self, participant: Participant, check: _Check) -> None:
@@ -167,9 +172,16 @@ class NameCheck:
             if not query.cancelled() and (error := query.exception()) is not None:
                 _log.critical("unhandled exception while checking participant %s", participant.name, exc_info=error)
 
-        check.query, check.asked_at = loop.create_task(self._query(participant, check)), loop.time()
+        query = self._query_database if check.passed else self._query
+        check.query, check.asked_at = loop.create_task(query(participant, check)), loop.time()
         check.query.add_done_callback(ended)
         self._queries.add(check.query)
+
+    async def _query_database(self, participant: Participant, check: _Check) -> None:
+        gid = Gid.of_number(self._ledger.cluster, self._next_number())
+        with contextlib.suppress(NoAnswer):  # delivery reports a participant that does not respond
+            body = await self._questions.get(participant, f"/branches?gid={gid}")
+            self.databases.note(participant.name, check.epoch, body.get("database"))
 
     async def _query(self, participant: Participant, check: _Check) -> None:
         first = self._next_number()

@@ -70,6 +70,15 @@ class Records:
         self.steps.create()
         report_created(("outlast_branch", "outlast_step"), existing)
 
+    def identity(self) -> str:
+        """Returns a random text that stays with this file, and creates it on the first call."""
+        self._db.execute(
+            "CREATE TABLE IF NOT EXISTS outlast_identity(id TEXT PRIMARY KEY NOT NULL);"
+            " INSERT INTO outlast_identity SELECT lower(hex(randomblob(8)))"
+            " WHERE NOT EXISTS (SELECT 1 FROM outlast_identity)"
+        )
+        return str(self._db.execute("SELECT id FROM outlast_identity").get)
+
     def load(self, gid: Gid, branch: str) -> StoredBranch | None:
         """Returns the record of a branch, or None if there is none."""
         rows = self._db.execute(

@@ -15,6 +15,7 @@ from outlast.coordinator.protocol.messages import Abort, Stamp
 from outlast.coordinator.restore import reused_name
 from outlast.participants.manager import Envelope
 from outlast.participants.null import NullManager
+from outlast.participants.per_branch import PerBranchManager
 from outlast.participants.server import start
 from tests.support.nodes import QUICK, configs, running
 from tests.support.participants import HANG_UP_TURNS, ScriptedParticipant, hang, honest, http
@@ -107,6 +108,12 @@ class InDatabase(NullManager):
     database_identity = "shop"
 
 
+async def committing_until(node, condition):
+    async with asyncio.timeout(30):
+        while not condition():
+            assert await commits(node, "a")
+
+
 async def diagnosis(node):
     arguments = ["doctor", "--url", node.url, "--json"]
     doctor = await asyncio.create_subprocess_exec(sys.executable, "-m", "outlast.cluster.cli", *arguments, stdout=PIPE)
@@ -125,8 +132,7 @@ async def test_a_participant_that_registers_with_another_database_raises_an_alar
 
         manager.database_identity = "shop_staging"
         await node.register("a", url)
-        assert await commits(node, "a")
-        assert "ALARM: participant a now uses the database 'shop_staging' instead of 'shop'" in caplog.text
+        await committing_until(node, lambda: "now uses the database 'shop_staging' instead of 'shop'" in caplog.text)
         assert "database_changed" in await diagnosis(node)
 
         await node.call("DELETE", "/v1/participants/a")
@@ -134,6 +140,26 @@ async def test_a_participant_that_registers_with_another_database_raises_an_alar
         await node.register("a", url)
         assert await commits(node, "a")
         assert "database_changed_at" not in (await node.call("GET", "/v1/participants/a")).json
+
+
+async def test_an_adapter_that_has_lost_its_record_file_raises_an_alarm(tmp_path, caplog, monkeypatch):
+    class Adapter(PerBranchManager):
+        async def do(self, branch, payload): ...
+
+    async def identity_of(name):
+        adapter = Adapter(tmp_path / name)
+        await adapter.open()
+        await adapter.close()
+        return adapter.database_identity
+
+    monkeypatch.setattr(reused_name, "RECHECK_S", 0.0)
+    manager = InDatabase()
+    manager.database_identity = await identity_of("first.db")
+    assert await identity_of("first.db") == manager.database_identity
+    async with served(manager) as url, cluster(a=url) as node:
+        assert await commits(node, "a")
+        manager.database_identity = await identity_of("second.db")
+        await committing_until(node, lambda: "ALARM: participant a now uses the database 'record file" in caplog.text)
 
 
 async def test_the_doctor_reports_a_participant_that_has_heard_from_a_higher_epoch():
