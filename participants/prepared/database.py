@@ -97,7 +97,7 @@ class PreparedDatabase(ABC):
     """Whether `horizons` may read data that is not durable yet. Set by `open`."""
 
     identity: str | None = None
-    """See `IdentifiesDatabase`. Set by `open`."""
+    """A description that tells this database from others, and survives a failover. Set by `open`."""
 
     _settles_lists: bool = False
     """Whether a listing of prepared branches must wait for `Connection.settled` even if no rows were read."""

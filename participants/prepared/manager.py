@@ -195,7 +195,7 @@ class PreparedManager:
 
     @property
     def database_identity(self) -> str | None:
-        """See `IdentifiesDatabase`."""
+        """A description that tells the database from others, or None before `open`."""
         return self.database.identity
 
     @property

@@ -341,10 +341,13 @@ async def test_a_branch_prepared_without_its_marker_after_an_abort_is_rolled_bac
 
 async def insisted(decide, gid):
     """The answer, as a coordinator gets it: what is unknown is asked again."""
-    try:
-        return await decide(gid)
-    except Unavailable:
-        return await decide(gid)
+
+    async def answered():
+        # An interrupted statement may still be running, and then makes a retry fail too.
+        with contextlib.suppress(Unavailable):
+            return await decide(gid)
+
+    return await eventually(answered, f"an answer about {gid}")
 
 
 @pytest.mark.parametrize("reaches", [True, False])
