@@ -560,21 +560,26 @@ async def test_a_connection_may_have_its_own_options(shop: Shop, options: dict[s
     assert shop.tea == 3
 
 
-async def test_an_exception_that_interrupts_enlist_is_not_replaced(shop: Shop) -> None:
-    class TimeLimitExceeded(Exception):
-        """Stands for an exception from a signal handler, such as Celery's."""
+class TimeLimitExceeded(Exception):
+    """Stands for an exception from a signal handler, such as Celery's."""
 
+
+def interrupt_queries(driver: Any) -> None:
+    wait = driver.wait
+
+    def interrupted(steps: Any, *arguments: Any, **options: Any) -> Any:
+        if steps.__name__ != "_execute_gen":
+            return wait(steps, *arguments, **options)
+        driver.pgconn.send_query(b"SELECT 1")
+        raise TimeLimitExceeded
+
+    driver.wait = interrupted
+
+
+async def test_an_exception_that_interrupts_enlist_is_not_replaced(shop: Shop) -> None:
     def view() -> None:
         with shop.psycopg() as other:
-            wait = other.wait
-
-            def interrupt_a_query(steps: Any, *arguments: Any, **options: Any) -> Any:
-                if steps.__name__ != "_execute_gen":
-                    return wait(steps, *arguments, **options)
-                other.pgconn.send_query(b"SELECT 1")
-                raise TimeLimitExceeded
-
-            other.wait = interrupt_a_query
+            interrupt_queries(other)
             with pytest.raises(TimeLimitExceeded), shop.client.transaction() as tx, tx.enlist("shop", other):
                 pass
             assert other.closed
@@ -586,17 +591,8 @@ async def test_an_exception_that_interrupts_enlist_is_not_replaced(shop: Shop) -
 async def test_django_reconnects_after_an_exception_has_interrupted_enlist(shop: Shop) -> None:
     def view() -> None:
         connection.ensure_connection()
-        driver = connection.connection
-        wait = driver.wait
-
-        def interrupt_a_query(steps: Any, *arguments: Any, **options: Any) -> Any:
-            if steps.__name__ != "_execute_gen":
-                return wait(steps, *arguments, **options)
-            driver.pgconn.send_query(b"SELECT 1")
-            raise TimeoutError
-
-        driver.wait = interrupt_a_query
-        with pytest.raises(TimeoutError), shop.client.transaction() as tx, tx.enlist("shop", connection):
+        interrupt_queries(connection.connection)
+        with pytest.raises(TimeLimitExceeded), shop.client.transaction() as tx, tx.enlist("shop", connection):
             pass
         with shop.client.transaction() as tx, tx.enlist("shop", connection):
             Order.objects.create(number=1)

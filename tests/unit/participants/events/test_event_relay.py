@@ -145,10 +145,11 @@ def test_a_renamed_publisher_says_how_to_finish_its_deliveries(caplog: pytest.Lo
     async def main(world: World) -> None:
         await world.services("one")
         await world.register("one", "stock", "placed")
-        world.stock.refuses = lambda: True
+        refusals: list[None] = []
+        world.stock.refuses = lambda: refusals.append(None) or True
         for _ in range(2):
             world.orders.outbox.publish(key="7")
-        await asyncio.sleep(5)
+        await eventually(lambda: refusals, "the first delivery has begun")
         await world.stop("orders")
         await world.register("one", "orders.too", name="sales")
         await world.serve("orders.too", world.orders, name="sales", coordinators=(world.url("one"),))
