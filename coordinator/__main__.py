@@ -131,7 +131,7 @@ def _reload(tls: Tls, credentials: Credentials) -> None:
     """Reload certificates, and tokens and callers. An invalid file of one kind does not hold up the other kind."""
     has_certificates = tls.config.tls is not None or tls.participants is not None
     if has_certificates:
-        _reload_certificates(tls)
+        credentials.certificates_rejected = not _reload_certificates(tls)
     if credentials.has_files:
         _reload_credentials(credentials)
     elif not has_certificates:
@@ -149,13 +149,14 @@ def _reload_credentials(credentials: Credentials) -> None:
         logging.getLogger(AUDIT_LOGGER).info("%s were reloaded", what)
 
 
-def _reload_certificates(tls: Tls) -> None:
+def _reload_certificates(tls: Tls) -> bool:
     try:
         tls.reload()
     except ConfigError as error:
         _log.error("reload failed, keeping the current certificates: %s", error)  # the error names the file
-    else:
-        _log.info("certificates and keys were reloaded")
+        return False
+    _log.info("certificates and keys were reloaded")
+    return True
 
 
 def make_log(

@@ -24,7 +24,7 @@ class Credentials:
     tokens: the cluster's own tokens. All are accepted, and the first one is sent and signs links.
     callers: the contents of `callers_file`, or None without that setting.
     accepts_certificates: whether callers can authenticate with a client certificate.
-    reload_failed: whether the latest reload was rejected, so that the files differ from what is in effect.
+    certificates_rejected: whether the latest reload of the node's TLS files failed. Whoever reloads them sets it.
     """
 
     tokens: Sequence[str]
@@ -34,7 +34,7 @@ class Credentials:
         self._config = config
         self._watchers: list[Callable[[], None]] = []
         self.accepts_certificates = config.tls is not None and config.tls.client_ca is not None
-        self.reload_failed = False
+        self.certificates_rejected = self._files_rejected = False
         self._load(() if config.token is None else (config.token, *config.older_tokens), config.participant_token)
 
     @property
@@ -43,6 +43,11 @@ class Credentials:
         config = self._config
         files = (config.token_file, config.participant_token_file, config.callers_file)
         return any(files) or config.participants.token_folder is not None
+
+    @property
+    def reload_failed(self) -> bool:
+        """Whether the latest reload was rejected, so that the files differ from what is in effect."""
+        return self._files_rejected or self.certificates_rejected
 
     def participant_token(self, participant: str) -> str | None:
         """The token to send to a participant: its own if it has one, and otherwise the common one."""
@@ -54,7 +59,7 @@ class Credentials:
 
     def reload(self) -> None:
         """Read all files again. On `ConfigError`, nothing is changed."""
-        self.reload_failed = True
+        self._files_rejected = True
         tokens, common = self.tokens, self._common_token
         if (path := _rereadable(self._config.token_file)) is not None:
             tokens = _tokens(path, "token_file")
@@ -62,7 +67,7 @@ class Credentials:
             common, *more = _tokens(path, "participant_token_file")
             require(not more, f"participant_token_file must hold one line, not {1 + len(more)}")
         self._load(tokens, common)
-        self.reload_failed = False
+        self._files_rejected = False
         for changed in self._watchers:
             changed()
 

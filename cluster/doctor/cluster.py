@@ -338,8 +338,8 @@ def _node(says: Mapping[str, Any]) -> Iterable[Finding]:
             where,
             Severity.WARNING,
             "reload_failed",
-            "the node rejected its token or callers files on the latest SIGHUP, so a revoked token still works, and "
-            "the node may not start again",
+            "the node rejected a certificate, token or callers file on the latest SIGHUP. It still uses the previous "
+            "contents, so a revoked token may still work, and the node may not start again",
             "look for `reload failed` in the node's log, correct the file that it names, and send SIGHUP again",
         )
     if says.get("trouble"):

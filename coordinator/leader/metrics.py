@@ -37,7 +37,8 @@ class Metrics:
         for code in ("unauthorized", "forbidden", "not_permitted"):  # start at zero, or the first increase is missed
             self.access_denied.labels(code)
         self.reload_failed = gauge(
-            "outlast_credentials_reload_failed", "1 if the latest SIGHUP found an invalid token or callers file"
+            "outlast_credentials_reload_failed",
+            "1 if the latest SIGHUP found an invalid certificate, token or callers file",
         )
         self.begun = 0
         """Undecided transactions that this node has begun or taken over since the last scrape.

@@ -21,11 +21,13 @@ from outlast.cluster.doctor import cluster as doctor
 from outlast.cluster.doctor.findings import Report
 from outlast.cluster.http_client import Caller
 from outlast.cluster.local.cluster import LocalCluster, register
+from outlast.coordinator.__main__ import _reload
 from outlast.coordinator.callers import Role, token_hash
 from outlast.coordinator.config import ConfigError, NodeConfig, ParticipantFiles
 from outlast.coordinator.http import permissions
 from outlast.coordinator.serving.fast_path import Connection
 from outlast.coordinator.serving.request_heads import Heads
+from outlast.coordinator.tls import Tls
 from outlast.participants.null import NullManager
 from outlast.participants.operations import Operations
 from outlast.participants.server import Participant, start
@@ -410,6 +412,20 @@ async def examined(site: Site, name: str) -> Report:
     async with Caller([site.nodes["n1"].url], token=token_of(site.folder, name), ca=site.pki.ca) as caller:
         doctor.judge(await doctor.look(caller), report, limit_s=60)
     return report
+
+
+async def test_the_doctor_reports_a_rejected_certificate_until_it_is_corrected(site: Site) -> None:
+    async def reported_after_a_reload():
+        _reload(tls, node.credentials)
+        return [each.where for each in (await examined(site, "ann")).findings if each.code == "reload_failed"]
+
+    node = site.nodes["n2"].node
+    tls, certificate = Tls.load(node.config), node.config.tls.certificate
+    good = certificate.read_text()
+    certificate.write_text("nonsense")
+    assert await reported_after_a_reload() == ["node n2"]
+    certificate.write_text(good)
+    assert await reported_after_a_reload() == []
 
 
 async def test_the_doctor_reports_a_failed_reload(site: Site) -> None:
