@@ -110,14 +110,15 @@ class SqliteManager:
         """The branches of the running batch that must not run again if the batch is repeated."""
         self._lock_file: int | None = None
         self._place = DatabaseLocation(self._path)
+        self._identity = str(self._path)
         self._store: Store | None = None
         self._hooks = CommitHooks()
         self._outbox = SqliteOutbox(lambda use: self._call(self._change, lambda store: store.use(use)))
 
     @property
     def database_identity(self) -> str:
-        """The path of the file."""
-        return str(self._path)
+        """The file's path and the random ID in it, which reveals a new file at the same path."""
+        return self._identity
 
     @property
     def batch_limit(self) -> int:
@@ -218,6 +219,7 @@ class SqliteManager:
         self._lock_file = lock_exclusively(self._path)
         self._store = self._new_store()
         self._place.note()
+        self._identity = f"{self._path} (ID {self._store.identity})"
         return self._store.records.in_doubt()
 
     def _new_store(self) -> Store:

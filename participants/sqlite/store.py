@@ -140,6 +140,7 @@ class Store:
                 self._db.execute(outbox.SCHEMA)
                 run_first(self._db, first_schema)
                 run_script(self._db, schema)
+                self.identity = self.records.identity()
                 self._read_schema()
                 require_fit(self._worker.unfit, settings.left_alone)
             self._db.pragma("foreign_keys", True)

@@ -15,8 +15,10 @@ from outlast.coordinator.protocol.messages import Abort, Stamp
 from outlast.coordinator.restore import reused_name
 from outlast.participants.manager import Envelope
 from outlast.participants.null import NullManager
+from outlast.participants.operations import Operations
 from outlast.participants.per_branch import PerBranchManager
 from outlast.participants.server import start
+from outlast.participants.sqlite import SqliteManager
 from tests.support.nodes import QUICK, configs, running
 from tests.support.participants import HANG_UP_TURNS, ScriptedParticipant, hang, honest, http
 from tests.support.waiting import eventually, turns
@@ -160,6 +162,19 @@ async def test_an_adapter_that_has_lost_its_record_file_raises_an_alarm(tmp_path
         assert await commits(node, "a")
         manager.database_identity = await identity_of("second.db")
         await committing_until(node, lambda: "ALARM: participant a now uses the database 'record file" in caplog.text)
+
+
+async def test_a_new_sqlite_database_at_the_same_path_is_another_database(tmp_path):
+    async def identity():
+        manager = SqliteManager(tmp_path / "shop.db", Operations())
+        await manager.open()
+        await manager.close()
+        return manager.database_identity
+
+    first = await identity()
+    assert await identity() == first
+    (tmp_path / "shop.db").unlink()
+    assert await identity() != first
 
 
 async def test_the_doctor_reports_a_participant_that_has_heard_from_a_higher_epoch():
