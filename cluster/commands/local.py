@@ -21,7 +21,7 @@ from ..local.moved_participant import tell_of_move
 from ..local.ports import free_ports
 from ..local.process import Identity, Process
 from ..response_checks import NODE, Refusal, checked
-from .members import remarks, summary, voters
+from .members import remarks, role_name, summary, voters
 from .nodes import add_nodes, names_nodes, with_nodes
 from .options import (
     DEFAULT_DATA,
@@ -294,7 +294,7 @@ async def _remote_status(arguments: argparse.Namespace, caller: Caller) -> int:
         print(f"cluster {says['cluster']}, " + ("no leader" if says["leader"] is None else f"{says['leader']} leads"))
         lines = []
         for row in says["nodes"]:
-            state = row.get("role") if row.get("reachable", True) else f"unreachable from {says['node']}"
+            state = role_name(row.get("role")) if row.get("reachable", True) else f"unreachable from {says['node']}"
             notes = "".join(f"; {note}" for note in (*remarks(row, says), row.get("trouble")) if note)
             lines.append((row["id"], row["url"], f"{state}{notes}"))
         _print_table(lines, (10, 32))
@@ -372,7 +372,7 @@ async def _status(arguments: argparse.Namespace) -> int:
         print(f"cluster {cluster.name}, " + ("no leader" if leader is None else f"{leader.node} leads"))
         lines = []
         for row in rows:
-            role = row["role"] or ("does not answer" if row["state"] == "running" else "")
+            role = role_name(row["role"]) or ("does not answer" if row["state"] == "running" else "")
             detail = f"epoch {row['epoch']}, {row['in_flight']} in flight" if row["role"] else ""
             detail = "; ".join(filter(None, (detail, *remarks(seen.get(row["id"], row), view), row["trouble"])))
             lines.append((row["id"], row["url"], _state(row), role, detail))

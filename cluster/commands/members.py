@@ -184,6 +184,11 @@ def summary(cluster: _Cluster) -> str:
     return f"{who}; {(count - 1) // 2} may fail{even}" if count > 1 else "the only node is a voter"
 
 
+def role_name(role: str | None) -> str | None:
+    """A node's role as it is shown to people. The API calls a learner a `reader`."""
+    return "learner" if role == "reader" else role
+
+
 def remarks(row: Mapping[str, Any], cluster: _Cluster) -> list[str]:
     """Notes on a node other than its role and its trouble: learner status, lag and missing connections."""
     behind = row.get("behind")
@@ -191,7 +196,7 @@ def remarks(row: Mapping[str, Any], cluster: _Cluster) -> list[str]:
     there = {each["id"] for each in cluster["nodes"] if each.get("reachable")}
     unreached = [node for node in row.get("unreached", ()) if node in there]
     return [
-        *([] if row.get("counts", True) else [f"a learner until `outlast members add {row['id']}`"]),
+        *([] if row.get("counts", True) else [f"does not vote until you run `outlast members add {row['id']}`"]),
         *([] if behind is None or (not behind and row.get("counts")) else [f"{behind} {unit} behind"]),
         *([f"has no connection to {', '.join(unreached)}"] if unreached else []),
     ]

@@ -73,6 +73,11 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
         elif stuck and each["for"] == "step":
             by_hand = f"{give_up}; or give up only this event: {resolve} --commit --note '...'"
     said = each["trouble"] or "no answer"
+    first = f"fix {participant}: the call is retried within a minute, and its last error is shown until then. Otherwise"
+    what = f"{participant} keeps failing to {what} {branch}"
+    if said.startswith("no_result:"):
+        what = f"the step {branch} cannot be sent to {participant}"
+        first = "retries cannot supply the missing result, so"
     if each["for"] == "operator":
         said = "it has no record of the step, although it had acknowledged the step"
     elif said == "operation_failed":
@@ -81,9 +86,8 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
         severity=Severity.CRITICAL if stuck else Severity.WARNING,
         code="step_stuck",
         where=f"transaction {gid}",
-        what=f"{participant} keeps failing to {what} {branch}: {said}",
-        todo=f"fix {participant}: the call is retried within a minute, and its last error is shown until then. "
-        f"Otherwise {by_hand}",
+        what=f"{what}: {said}",
+        todo=f"{first} {by_hand}",
         since=since,
         about=(gid, branch, participant),
     )

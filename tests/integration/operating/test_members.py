@@ -128,7 +128,7 @@ async def test_invalid_member_commands_change_nothing(tmp_path: Path) -> None:
         async def is_shown() -> bool:
             shown = (await outlast("status", "--url", cluster.url("n4"))).stdout
             return bool(
-                re.search(r"n4 .* reader; a learner until.*; 0 entries behind.*\n  3 of 4 nodes are voters", shown)
+                re.search(r"n4 .* learner; does not vote until.*; 0 entries behind.*\n  3 of 4 nodes are voters", shown)
             )
 
         await eventually(is_shown, "n4 only reads")

@@ -454,6 +454,13 @@ def test_a_failing_step_is_reported_with_its_error_and_the_command_to_resolve_it
     assert "give-up" not in found.todo, "that command is only for events"
 
 
+def test_a_step_that_lacks_an_earlier_result_is_not_blamed_on_its_participant():
+    txn = saga("commit", waits_for("step", trouble="no_result: the step charge returned nothing", stuck=True))
+    (found,) = judged(facts_of(says("n1"), unfinished=[txn])).findings
+    assert found.what.startswith("the step money cannot be sent to bank: no_result")
+    assert found.todo.startswith("retries cannot supply the missing result, so perform the step manually")
+
+
 def test_a_step_that_waits_for_a_repair_is_named_long_before_its_deadline():
     stuck = waits_for("step", trouble="operation_failed", stuck=True, since=TXN["decided_at"])
     txn = saga(None, stuck) | {"expires_at": "2100-01-01T00:00:00.000Z"}
