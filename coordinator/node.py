@@ -20,6 +20,7 @@ from .leader.driver import Driver
 from .leader.metrics import Metrics
 from .leader.requests import Requests
 from .ledger.ledger import Ledger
+from .restore.changed_database import DatabaseChanges
 from .restore.inquiry import Inquiry
 from .restore.reused_name import NameCheck
 from .telemetry.process_metrics import CertificateExpiry
@@ -87,7 +88,9 @@ class Node:
             tls=tls.participants,
             token_for=credentials.participant_token,
         )
-        self.name_check = self._name_check_type(config, self.ledger, self.driver.leadership, self.inquiry.questions)
+        questions = self.inquiry.questions
+        self._databases = DatabaseChanges(config.cluster, questions)
+        self.name_check = self._name_check_type(config, self.ledger, self.driver.leadership, questions, self._databases)
         parts = Parts(
             config=config,
             credentials=credentials,
@@ -98,6 +101,7 @@ class Node:
             clock=clock,
             inquiry=self.inquiry,
             name_check=self.name_check,
+            databases=self._databases,
             relay=Relay(config=config, waiters=self.driver.waiters, log=log, clock=clock, tls=tls.api_client),
         )
         self.api = Api(parts, metrics=self._metrics, rng=self._rng, trial=trial)
@@ -118,6 +122,7 @@ class Node:
         await self._server.stop()
         await self.api.close()
         await self.name_check.stop()
+        await self._databases.stop()
         await self.inquiry.stop()
         await self.driver.stop()
 
@@ -132,5 +137,6 @@ class Node:
         await self._server.stop()
         await self.api.close()
         await self.name_check.stop()
+        await self._databases.stop()
         await self.inquiry.stop()
         await self.driver.stop()

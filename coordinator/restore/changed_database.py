@@ -4,11 +4,21 @@ The change may be intended, as after a major upgrade, so nothing is refused. Thi
 with a change of leader goes unnoticed.
 """
 
+import asyncio
+import contextlib
 import logging
 import time
+from math import inf
 from typing import Final, NamedTuple
 
+from ..ledger.verdicts import Participant
+from ..protocol.messages import Gid
+from .questions import NoAnswer, ParticipantQueries
+
 _log = logging.getLogger(__name__)
+
+RECHECK_S: Final = 5.0
+"""How often a participant that is in use is asked again which database it uses. Transactions do not wait for that."""
 
 _DESCRIPTION_LIMIT: Final = 500
 
@@ -20,16 +30,52 @@ class _Seen(NamedTuple):
 
 
 class DatabaseChanges:
-    """The database that each participant has last reported to this node."""
+    """The database that each participant has last reported to this node. Use it only on the event loop's thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, cluster: str, questions: ParticipantQueries) -> None:
+        self._cluster = cluster
+        self._questions = questions
         self._seen: dict[str, _Seen] = {}
+        self._due_at: dict[str, float] = {}
+        self._queries: dict[str, asyncio.Task[None]] = {}
 
-    def __contains__(self, name: str) -> bool:
-        return name in self._seen
+    def watch(self, participant: Participant, epoch: int) -> None:
+        """Start a query in the background, if the participant reports its database and has not been asked recently."""
+        name, loop = participant.name, asyncio.get_running_loop()
+        if name not in self._seen or name in self._queries or loop.time() < self._due_at.get(name, -inf):
+            return
+
+        def ended(query: asyncio.Task[None]) -> None:
+            del self._queries[name]
+            if not query.cancelled() and (error := query.exception()) is not None:
+                _log.critical("unhandled exception while checking the database of %s", name, exc_info=error)
+
+        self._due_at[name] = loop.time() + RECHECK_S
+        self._queries[name] = loop.create_task(self._query(participant, epoch))
+        self._queries[name].add_done_callback(ended)
+
+    async def _query(self, participant: Participant, epoch: int) -> None:
+        with contextlib.suppress(NoAnswer):  # delivery reports a participant that does not respond
+            # Any gid will do. Without one, the participant would list all of its branches.
+            body = await self._questions.get(participant, f"/branches?gid={Gid(self._cluster, epoch, 0)}")
+            self._compare(participant.name, epoch, body.get("database"))
+
+    def registered(self, name: str) -> None:
+        """Ask the participant again at its next transaction, because it may have restarted on another database."""
+        self._due_at.pop(name, None)
+
+    async def stop(self) -> None:
+        """Cancel the queries in progress."""
+        for query in self._queries.values():
+            query.cancel()
+        await asyncio.gather(*self._queries.values(), return_exceptions=True)
 
     def note(self, name: str, epoch: int, reported: object) -> None:
-        """Record the optional field `database` of a participant's response."""
+        """Record the optional field `database` of a participant's response to somebody else's query."""
+        self._due_at[name] = asyncio.get_running_loop().time() + RECHECK_S
+        self._compare(name, epoch, reported)
+
+    def _compare(self, name: str, epoch: int, reported: object) -> None:
         if not isinstance(reported, str):
             return
         database, before = reported[:_DESCRIPTION_LIMIT], self._seen.get(name)
@@ -48,6 +94,7 @@ class DatabaseChanges:
     def forget(self, name: str) -> None:
         """Let the name of an unregistered participant be reused with any database."""
         self._seen.pop(name, None)
+        self._due_at.pop(name, None)
 
     def changed_at_ms(self, name: str) -> int | None:
         """When the last change was noticed, in Unix milliseconds."""

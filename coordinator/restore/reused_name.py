@@ -45,9 +45,6 @@ WAIT_S: Final = 1.0
 RETRY_S: Final = 0.1
 """The shortest time between two queries to one participant."""
 
-RECHECK_S: Final = 5.0
-"""How often a participant that is in use is asked again which database it uses. Transactions do not wait for that."""
-
 RESTORE_WAIT_S: Final = 2.0
 """How long a restore waits for the participants to report their epochs."""
 
@@ -79,10 +76,18 @@ class _Check:
 
 
 class NameCheck:
-    """Checks each participant once in each epoch that this node leads. Use it only on the event loop's thread."""
+    """Checks each participant once in each epoch that this node leads. Use it only on the event loop's thread.
+
+    databases: is given each response, which saves it a query, and watches the participants that have passed.
+    """
 
     def __init__(
-        self, config: NodeConfig, ledger: Ledger, leadership: OwnLeadership, questions: ParticipantQueries
+        self,
+        config: NodeConfig,
+        ledger: Ledger,
+        leadership: OwnLeadership,
+        questions: ParticipantQueries,
+        databases: DatabaseChanges,
     ) -> None:
         self._is_restored = config.generation > 1
         """Also true while the cluster waits for its backup."""
@@ -91,12 +96,7 @@ class NameCheck:
         self._questions = questions
         self._checks: dict[str, _Check] = {}
         self._queries: set[asyncio.Task[None]] = set()
-        self.databases = DatabaseChanges()
-
-    def registered(self, name: str) -> None:
-        """Ask the participant for its database at its next transaction, because it may have restarted on another."""
-        if (check := self._checks.get(name)) is not None:
-            check.asked_at = -inf
+        self._databases = databases
 
     async def stop(self) -> None:
         """Cancel the queries in progress."""
@@ -156,8 +156,8 @@ class NameCheck:
                 check = self._checks[name] = _Check(participant.url, epoch)
             if not check.passed:
                 found[name] = check
-            elif name in self.databases and asyncio.get_running_loop().time() >= check.asked_at + RECHECK_S:
-                self._ask(participant, check)
+            else:
+                self._databases.watch(participant, epoch)
         return found
 
     def _ask(self, participant: Participant, check: _Check) -> None:
@@ -172,16 +172,9 @@ class NameCheck:
             if not query.cancelled() and (error := query.exception()) is not None:
                 _log.critical("unhandled exception while checking participant %s", participant.name, exc_info=error)
 
-        query = self._query_database if check.passed else self._query
-        check.query, check.asked_at = loop.create_task(query(participant, check)), loop.time()
+        check.query, check.asked_at = loop.create_task(self._query(participant, check)), loop.time()
         check.query.add_done_callback(ended)
         self._queries.add(check.query)
-
-    async def _query_database(self, participant: Participant, check: _Check) -> None:
-        gid = Gid.of_number(self._ledger.cluster, self._next_number())
-        with contextlib.suppress(NoAnswer):  # delivery reports a participant that does not respond
-            body = await self._questions.get(participant, f"/branches?gid={gid}")
-            self.databases.note(participant.name, check.epoch, body.get("database"))
 
     async def _query(self, participant: Participant, check: _Check) -> None:
         first = self._next_number()
@@ -193,7 +186,7 @@ class NameCheck:
             if not isinstance(error, NoResponse) and error.status not in _TEMPORARY:
                 check.passed, check.evidence, check.is_suspect = True, None, False
             return
-        self.databases.note(participant.name, check.epoch, body.get("database"))
+        self._databases.note(participant.name, check.epoch, body.get("database"))
         if evidence is not None:
             check.is_suspect = True
             try:

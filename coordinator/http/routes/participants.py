@@ -34,7 +34,7 @@ class Participants(RouteGroup):
             record, former_url = await self._requests.register(
                 name, url, batch=batch, topics=topics, operations=operations
             )
-            self._name_check.registered(name)
+            self._databases.registered(name)
             return answer({**rendering.participant(record), "former_url": former_url})
 
         return await self._relay.run(request, here, wait_s=self._config.timing.proposal_timeout_s)
@@ -52,7 +52,7 @@ class Participants(RouteGroup):
             except NotFound:
                 if not perhaps_done:
                     raise
-            self._name_check.databases.forget(name)
+            self._databases.forget(name)
             return HttpResponse(204)
 
         return await self._relay.run(request, here, wait_s=self._config.timing.proposal_timeout_s)
@@ -96,6 +96,6 @@ class Participants(RouteGroup):
         if status is not None and status.cause is not None:
             rendered["cause"] = status.cause
         rendered["down_since"] = None if status is None else rendering.date(status.down_since)
-        if (changed_at_ms := self._name_check.databases.changed_at_ms(record.name)) is not None:
+        if (changed_at_ms := self._databases.changed_at_ms(record.name)) is not None:
             rendered["database_changed_at"] = rendering.date(changed_at_ms)
         return rendered

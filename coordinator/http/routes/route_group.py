@@ -13,6 +13,7 @@ from ...errors import NotLeader
 from ...leader.driver import Driver
 from ...leader.requests import Requests
 from ...ledger.ledger import Ledger
+from ...restore.changed_database import DatabaseChanges
 from ...restore.inquiry import Inquiry
 from ...restore.reused_name import NameCheck
 from ...serving.large_work import aside
@@ -37,6 +38,7 @@ class Parts:
     clock: Clock
     inquiry: Inquiry
     name_check: NameCheck
+    databases: DatabaseChanges
     relay: Relay
 
 
@@ -54,6 +56,7 @@ class RouteGroup:
         self._clock = parts.clock
         self._inquiry = parts.inquiry
         self._name_check = parts.name_check
+        self._databases = parts.databases
         self._relay = parts.relay
 
     async def _read(self, request: Request, checked: Callable[[dict[str, Any]], _T]) -> _T:

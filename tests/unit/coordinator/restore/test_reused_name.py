@@ -12,7 +12,7 @@ import pytest
 from outlast.coordinator.errors import NotLeader
 from outlast.coordinator.levels import NEWEST
 from outlast.coordinator.protocol.messages import Abort, Stamp
-from outlast.coordinator.restore import reused_name
+from outlast.coordinator.restore import changed_database, reused_name
 from outlast.participants.manager import Envelope
 from outlast.participants.null import NullManager
 from outlast.participants.operations import Operations
@@ -154,7 +154,7 @@ async def test_an_adapter_that_has_lost_its_record_file_raises_an_alarm(tmp_path
         await adapter.close()
         return adapter.database_identity
 
-    monkeypatch.setattr(reused_name, "RECHECK_S", 0.0)
+    monkeypatch.setattr(changed_database, "RECHECK_S", 0.0)
     manager = InDatabase()
     manager.database_identity = await identity_of("first.db")
     assert await identity_of("first.db") == manager.database_identity
