@@ -120,6 +120,7 @@ class PostgresFacts:
 
     unreplicated: the number of commits that wait for a synchronous standby, and the longest wait.
     trouble: the reason why the server could not be inspected.
+    former_primaries: the hosts of the DSN that accept writes although a standby has replaced them, with the evidence.
     steps_kept: by cluster, the number of step records unchanged for an hour, in the tables that the user may read.
     """
 
@@ -130,6 +131,8 @@ class PostgresFacts:
     waiters: Sequence[Waiter] = ()
     unreplicated: tuple[int, float] = (0, 0.0)
     steps_kept: Counter[str] = field(default_factory=Counter)
+    has_several_hosts: bool = False
+    former_primaries: Mapping[str, str] = field(default_factory=dict)
     trouble: str | None = None
     now: float = field(default_factory=time.time)
 
@@ -149,6 +152,8 @@ async def look(where: str, dsn: str) -> PostgresFacts:
     try:
         dialer = Dialer(address_of(dsn), _PATIENCE_S)
         session = {"application_name": "outlast doctor", "statement_timeout": f"{_PATIENCE_S:g}s"}
+        facts.has_several_hosts = dialer.has_several_hosts
+        facts.former_primaries = {str(host): why for host, why in (await dialer.survey()).items()}
         # Accept a read-only server if no other is available.
         connection = await dialer.dial(session, any_will_do=True)
     except (Misconfigured, Unavailable) as error:
@@ -240,6 +245,7 @@ def judge(
                 )
             )
     report.findings += _settings(facts)
+    report.findings += _failover(facts)
 
 
 def _status(held: Prepared, cluster: str | None, known: Mapping[str, TransactionStatus]) -> TransactionStatus:
@@ -332,3 +338,30 @@ def _settings(facts: PostgresFacts) -> Iterable[Finding]:
     )
     if shown["transaction_read_only"] == "on" and used:
         yield only_reads(facts.where)
+    elif shown["transaction_read_only"] == "on":
+        yield about(
+            Severity.INFO,
+            "read_only",
+            "this server is read-only, probably a standby, so it does not show the primary's prepared branches",
+            "inspect the primary",
+        )
+
+
+def _failover(facts: PostgresFacts) -> Iterable[Finding]:
+    about = partial(finding, facts.where)
+    for host, why in facts.former_primaries.items():
+        yield about(
+            Severity.CRITICAL,
+            "former_primary",
+            f"{host} lacks recent commits: {why}",
+            "stop that server, check whether anything has written to it since the failover, and rebuild it as a "
+            "standby",
+        )
+    if facts.has_several_hosts and not facts.settings["synchronous_standby_names"]:
+        yield about(
+            Severity.WARNING,
+            "votes_not_replicated",
+            "the DSN names several hosts, but synchronous_standby_names is empty: a failover can lose prepared and "
+            "committed branches",
+            "set synchronous_standby_names; no action is needed if the provider replicates the storage synchronously",
+        )

@@ -11,6 +11,7 @@ connections         the two connection pools
 connection          one connection, as the shared code uses it for records
 dsn                 parses the DSN
 dial                connects to the primary
+timelines           recognizes a former primary
 pool                a lightweight connection pool
 branch              the object that an operation receives
 sync_branch         the object that a plain function receives in its thread

@@ -26,7 +26,7 @@ from asyncpg.transaction import TransactionState
 
 from ..enlisted import Enlisted
 from .deadline import ANY_TIMEOUT_QUERY, TIMEOUTS_QUERY, limit_statements, no_timeouts
-from .errors import ENDED_IN_BLOCK
+from .errors import ENDED_IN_BLOCK, explain_missing_tables
 from .names import marker_statement, transaction_name
 
 _log = logging.getLogger(__name__)
@@ -205,6 +205,7 @@ class PostgresWork(Enlisted):
         except asyncpg.PostgresError as error:
             if _ENDED in str(error):
                 raise _ended_early() from None
+            explain_missing_tables(error)
             raise  # the server has rolled the transaction back
         except BaseException:
             # The outcome is not known here. The server must not go on with the work when no client waits for it.

@@ -75,6 +75,8 @@ class Connections:
             _log.warning(
                 "the driver does not support channel_binding: use sslmode=verify-full to authenticate the server"
             )
+        for host, why in (await self._dialer.survey()).items():
+            self._dialer.report_outdated(host, why)
         connection = await self._dialer.dial(PLAIN_SESSION)
         try:
             async with asyncio.timeout(2 * self.timeout_s):
@@ -91,6 +93,11 @@ class Connections:
             raise unavailable("the startup checks failed", error) from error
         finally:
             connection.terminate()
+        if self._dialer.has_several_hosts and not has_standbys:
+            _log.warning(
+                "the DSN names several hosts, but synchronous_standby_names is empty: a failover can lose prepared and "
+                "committed branches (`outlast help POSTGRESQL`)"
+            )
         # Preparing the statements verifies that the tables have the expected columns.
         (await self._set_up({})).terminate()
         return has_standbys

@@ -4,9 +4,13 @@ A DSN may name several hosts: a primary and its standbys, any of which may be pr
 connection too, and would report that a branch prepared a moment ago does not exist. So only a server that accepts
 writes is used. The most recent primary is tried first. The next host is tried as soon as that one has refused, or has
 been silent for `STAGGER_S`, because a machine that is down must not delay the connection to its successor.
+
+A former primary that accepts writes again is skipped too (see `timelines`), if this process has seen its successor.
 """
 
 import asyncio
+import contextlib
+import logging
 import ssl
 from collections.abc import Mapping
 from typing import Any, Final
@@ -17,9 +21,15 @@ from ..manager import Unavailable, unreachable
 from ..prepared.database import Misconfigured
 from ..prepared.dsn import Host
 from .dsn import Address
+from .timelines import Timeline, Timelines, timeline_of
+
+_log = logging.getLogger(__name__)
 
 STAGGER_S: Final = 0.25
 """How long a host may be silent before the next one is tried as well."""
+
+SURVEY_S: Final = 2.0
+"""How long `survey` waits for the other hosts once it has found a primary."""
 
 ONLY_READS: Final = "this PostgreSQL server is read-only: it is a standby, or default_transaction_read_only is on"
 
@@ -44,13 +54,53 @@ class Dialer:
         self._within_s = address.connect_within_s or within_s
         self._hosts = list(address.hosts)
         """The hosts, in the order in which they are tried."""
+        self._timelines = Timelines()
+        self._reported: set[Host] = set()
+
+    @property
+    def has_several_hosts(self) -> bool:
+        """Whether the DSN provides for a failover."""
+        return len(self._hosts) > 1
+
+    async def survey(self) -> dict[Host, str]:
+        """Asks all hosts for their timelines, so that `dial` avoids former primaries. Returns those, with the reason.
+
+        Hosts that fail are left out. `dial` reports the failures if no host can be used.
+        """
+        if not self.has_several_hosts:
+            return {}
+        found: dict[Host, Timeline | None] = {}
+
+        async def ask(host: Host) -> None:
+            with contextlib.suppress(Unavailable, Misconfigured, _OnlyReads):
+                connection, found[host] = await self._open(host, {}, "read-write")
+                connection.terminate()
+                if deadline.when() is None:
+                    deadline.reschedule(asyncio.get_running_loop().time() + SURVEY_S)
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None) as deadline:
+                await asyncio.gather(*map(ask, self._hosts))
+        return {host: why for host, its in found.items() if (why := self._timelines.why_outdated(its)) is not None}
+
+    def report_outdated(self, host: Host, why: str) -> None:
+        """Logs an alarm about a former primary, once for each host."""
+        if host not in self._reported:
+            self._reported.add(host)
+            _log.error(
+                "ALARM: the PostgreSQL server at %s is not used: %s. Stop that server, or rebuild it as a standby. If "
+                "you mean to return to it and lose the newer commits, stop the promoted server and restart this "
+                "participant",
+                host,
+                why,
+            )
 
     async def dial(self, session: Mapping[str, str], *, any_will_do: bool = False) -> Any:
         """Connects with the settings `session`. Raises `Unavailable`, or `Misconfigured` if a retry cannot help.
 
         any_will_do: also accept a read-only server, if it is the only host.
         """
-        if len(self._hosts) > 1:
+        if self.has_several_hosts:
             return await self._first(session)
         try:
             return await self._try(self._hosts[0], session, "any" if any_will_do else "read-write")
@@ -87,6 +137,28 @@ class Dialer:
         raise unreachable(f"no host of the DSN accepts writes: {told}")
 
     async def _try(self, host: Host, session: Mapping[str, str], wanted: str) -> Any:
+        connection, timeline = await self._open(host, session, wanted)
+        if (why := self._timelines.why_outdated(timeline)) is not None:
+            connection.terminate()
+            self.report_outdated(host, why)
+            raise unreachable(f"the server is not used: {why}")
+        return connection
+
+    async def _open(self, host: Host, session: Mapping[str, str], wanted: str) -> tuple[Any, Timeline | None]:
+        connection = await self._connect(host, session, wanted)
+        try:
+            async with asyncio.timeout(self._within_s):
+                timeline = await timeline_of(connection)
+        except (asyncpg.InterfaceError, asyncpg.InternalClientError, OSError) as error:  # includes the timeout
+            connection.terminate()
+            raise unreachable(f"PostgreSQL stopped answering: {said(error)}") from error
+        except BaseException:
+            connection.terminate()
+            raise
+        self._timelines.note(timeline)
+        return connection, timeline
+
+    async def _connect(self, host: Host, session: Mapping[str, str], wanted: str) -> Any:
         try:
             return await asyncpg.connect(
                 self._address.driver,

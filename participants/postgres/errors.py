@@ -108,6 +108,15 @@ def lacks_own_table(error: Any) -> bool:
     return getattr(error, "sqlstate", None) == NO_SUCH_TABLE and names_own_table(str(error))
 
 
+def explain_missing_tables(error: BaseException) -> None:
+    """Adds advice to the driver's error if an application's branch did not find Outlast's tables."""
+    if lacks_own_table(error):
+        error.add_note(
+            "The participant creates Outlast's tables when it first starts. Check that it uses this database. If it "
+            "runs with --db-schema, pass the same schema to `enlist`, as in schema='app'"
+        )
+
+
 def unavailable(what: str, error: BaseException) -> Unavailable:
     """Returns the exception for a driver's error in one of Outlast's own statements. `what` begins its message."""
     text = f"{what}: {said(error)}"

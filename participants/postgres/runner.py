@@ -170,6 +170,7 @@ class Runner:
             return result
         except asyncpg.PostgresError as error:
             if _is_lost(connection, error):
+                _log.warning("the work of %s lost its connection: %s", about, said(error))
                 connection.terminate()
                 raise Refuse("connection_lost", retryable=True) from error
             if isinstance(error, asyncpg.InvalidCachedStatementError):
@@ -185,6 +186,8 @@ class Runner:
                 raise refusal_of(error, key) from error
             if not connection.is_closed():  # the operation has lost another connection, or has misused this one
                 _log.error("the work of %s failed, and may be tried again", about, exc_info=error)
+            else:
+                _log.warning("the work of %s lost its connection: %s", about, said(error.__cause__ or error))
             connection.terminate()
             raise Refuse("connection_lost", retryable=True) from error
         except KeyTaken:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from ..sync_enlisted import OnDjango, OnSession, SyncEnlisted
 from .deadline import TIMEOUTS_QUERY, limit_statements
-from .errors import ENDED_IN_BLOCK
+from .errors import ENDED_IN_BLOCK, explain_missing_tables
 from .names import literal, marker_statement, session_name, transaction_name
 
 _log = logging.getLogger(__name__)
@@ -50,7 +50,11 @@ class SyncPostgres(SyncEnlisted):
                 "the branch's transaction was ended within its block, or a statement in it failed: to go on after an "
                 "error, use a savepoint (`atomic` in Django)"
             )
-        self._execute(f"{self._last}; BEGIN" if self._always_commits else self._last)
+        try:
+            self._execute(f"{self._last}; BEGIN" if self._always_commits else self._last)
+        except Exception as error:
+            explain_missing_tables(error)
+            raise
 
     def roll_back(self) -> None:
         """Also reports a COMMIT in the block, which the application's own exception would hide."""

@@ -345,7 +345,8 @@ class PreparedManager:
                 self._memory.remember(gid, key, step.branch)
                 if kind is Commit and type(step.answer) is Contradicted:
                     _log.error(
-                        "ALARM: branch %s of %s is to be committed, but it is %s; was it ended by hand?",
+                        "ALARM: branch %s of %s is to be committed, but it is %s; was it ended by hand, or lost in a "
+                        "failover?",
                         message.branch,
                         message.gid,
                         step.answer.state,

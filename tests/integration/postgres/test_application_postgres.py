@@ -48,6 +48,14 @@ class TestPostgres(ApplicationContract):
         assert await bank.balance("ann") == 100
         await bank.over()
 
+    async def test_missing_tables_are_explained(self, bank: Bank, client: Client) -> None:
+        async with bank.pool() as pool:
+            with pytest.raises(TransactionAborted) as caught:
+                async with client.transaction() as tx, tx.enlist("bank", pool, schema="pg_catalog") as connection:
+                    await bank.take(connection, "ann", 10)
+        assert "pass the same schema to `enlist`" in caught.value.__cause__.__notes__[0]
+        await bank.over()
+
     async def test_an_application_can_use_savepoints_in_its_branch(self, bank: Bank, client: Client) -> None:
         async with bank.pool() as pool, client.transaction() as tx, tx.enlist("bank", pool) as connection:
             await bank.take(connection, "ann", 10)

@@ -8,7 +8,8 @@ from urllib.parse import quote
 import asyncpg
 import pytest
 
-from outlast.cluster.doctor.postgres import look
+from outlast.cluster.doctor.findings import Report
+from outlast.cluster.doctor.postgres import judge, look
 from outlast.cluster.lab.servers.postgres import PostgresServer
 from outlast.cluster.lab.servers.server import server_folder
 from outlast.coordinator.protocol.messages import Acked, Done, Prepared, ReadOnly
@@ -313,3 +314,51 @@ async def test_all_acknowledged_work_survives_a_promotion(caplog):
             assert await bench.manager.in_doubt() == []
     finally:
         await pair.stop()
+
+
+async def test_a_former_primary_that_comes_back_is_not_used(caplog):
+    pair = Pair()
+    try:
+        await pair.start()
+        await pair.primary.single("ALTER SYSTEM SET synchronous_standby_names = ''")
+        await pair.primary.single("SELECT pg_reload_conf()")
+        old, new = (quote(str(server.folder), safe="/") for server in (pair.primary, pair.standby))
+        old_first = f"postgresql://outlast@/test?host={old},{new}"
+        async with bench_on(pair.primary.dsn("test"), through=old_first) as bench:
+
+            async def is_replicated():
+                return await bench.other.fetchval("SELECT replay_lsn >= pg_current_wal_lsn() FROM pg_stat_replication")
+
+            await eventually(is_replicated, "the standby has the tables")
+            await pair.primary.kill()
+            await pair.standby.single("SELECT pg_promote()")
+            await pair.primary.start()
+            bench.other = await asyncpg.connect(pair.standby.dsn("test"))
+            await bench.restart()
+            assert isinstance(
+                await insist(bench.prepare, gid := bench.gid(), op="pay", account="bob", amount=1), Prepared
+            )
+            assert await insist(bench.commit, gid) == acked(gid)
+            assert await bench.balance("bob") == 99
+            assert caplog.text.count("is not used: it is a former primary") == 1
+            assert "the DSN names several hosts, but synchronous_standby_names is empty" in caplog.text
+
+            report = Report()
+            judge(await look("db", old_first), report, cluster=None, known={}, limit_s=60)
+            assert {"former_primary", "votes_not_replicated"} <= {each.code for each in report.findings}
+
+            await pair.standby.kill()
+            for _ in range(3):
+                with pytest.raises(Unavailable):
+                    await bench.prepare(bench.gid(), op="pay", account="bob", amount=1)
+            await pair.standby.start()
+            bench.other = await asyncpg.connect(pair.standby.dsn("test"))
+    finally:
+        await pair.stop()
+
+
+async def test_the_doctor_says_that_it_has_inspected_a_standby(pair):
+    for dsn, codes in ((pair.standby.dsn("test"), ["read_only"]), (pair.both, [])):
+        report = Report()
+        judge(await look("db", dsn), report, cluster=None, known={}, limit_s=60)
+        assert [each.code for each in report.findings if each.code in ("read_only", "votes_not_replicated")] == codes
