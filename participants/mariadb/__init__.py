@@ -19,6 +19,7 @@ servers; where this package says MariaDB, it also means MySQL, except for what `
     dial                opens and configures a connection
     parameters          writes a statement's parameters as literals
     row_counts          the row counts that Django and SQLAlchemy expect
+    insert_ids          the AUTO_INCREMENT values behind `last_id` and `lastrowid`
     time_limit          inexpensive timeouts for statements
     branch              the object that an operation receives
     sync_branch         the object that a plain function receives in its thread

@@ -11,6 +11,7 @@ from ..events.event import Publishes
 from ..manager import BranchId
 from ..operations import Refuse
 from .flavor import Flavor
+from .insert_ids import InsertIds
 from .sync_branch import SyncMariaDbBranch
 
 if TYPE_CHECKING:
@@ -55,15 +56,14 @@ class MariaDbBranch(Publishes):
     continue after most errors and prepare only a part of the work.
     """
 
-    __slots__ = ("_runs", "branch", "calls", "failure", "flavor", "gid", "last_id", "leaves", "only_reads", "writes")
+    __slots__ = ("_ids", "_runs", "branch", "calls", "failure", "flavor", "gid", "leaves", "only_reads", "writes")
 
     def __init__(self, gid: str, branch: str, runs: Runs) -> None:
         super().__init__()
         self.gid, self.branch = gid, branch
         self.flavor = runs.flavor
         """The kind of server that the branch runs on."""
-        self.last_id = 0
-        """The AUTO_INCREMENT value of the most recently inserted row."""
+        self._ids = InsertIds(BranchId(gid, branch))
         self.failure: BaseException | None = None
         self.only_reads = True
         """True while only plain SELECTs have run. A function called by a SELECT may still have written."""
@@ -79,6 +79,20 @@ class MariaDbBranch(Publishes):
     def idempotency_key(self) -> str:
         """A key that is the same for every retry of the branch's work, to pass to services that accept one."""
         return BranchId(self.gid, self.branch).idempotency_key
+
+    @property
+    def last_id(self) -> int:
+        """The most recently generated AUTO_INCREMENT value, which may come from an earlier INSERT than the latest."""
+        return self._ids.last
+
+    @last_id.setter
+    def last_id(self, value: int) -> None:
+        self._ids.last = value
+
+    @property
+    def lastrowid(self) -> int:
+        """The AUTO_INCREMENT value of the latest INSERT or REPLACE, or 0 if it had none, as in the drivers."""
+        return self._ids.lastrowid
 
     @statement
     async def execute(self, sql: str, parameters: Parameters = ()) -> int:
@@ -124,7 +138,7 @@ class MariaDbBranch(Publishes):
         except BaseException as error:
             self.failure = error
             raise
-        self.last_id = last_id or self.last_id
+        self._ids.note(sql, inserts=word in ("INSERT", "REPLACE"), changed=changed, generated=last_id)
         return changed, rows
 
     @block

@@ -31,6 +31,7 @@ class Address:
         the host name).
     ssl_ca: the certificate of the CA. If None, the system's trusted CAs are used.
     flavor: the kind of server that is expected there. It names a server that does not answer.
+    scheme: the DSN's scheme, including a SQLAlchemy driver, as in `mysql+pymysql`.
     """
 
     database: str
@@ -42,6 +43,7 @@ class Address:
     tls: str | None = None
     ssl_ca: Path | None = None
     flavor: Flavor = field(default=MARIADB, repr=False, compare=False)
+    scheme: str = field(default="mariadb", repr=False, compare=False)
 
     @classmethod
     def parse(cls, url: str) -> "Address":
@@ -87,6 +89,7 @@ class Address:
             tls="verify_ca" if ca is not None and _TLS[mode] == "required" else _TLS[mode],
             ssl_ca=ca,
             flavor=MYSQL if url.lstrip().lower().startswith("mysql") else MARIADB,
+            scheme=url.strip().partition("://")[0].lower(),
         )
 
     def __str__(self) -> str:

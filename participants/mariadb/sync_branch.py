@@ -16,8 +16,13 @@ class SyncMariaDbBranch(SyncBranch["MariaDbBranch"]):
 
     @property
     def last_id(self) -> int:
-        """The AUTO_INCREMENT value of the most recently inserted row."""
+        """The most recently generated AUTO_INCREMENT value, which may come from an earlier INSERT than the latest."""
         return self.async_branch.last_id
+
+    @property
+    def lastrowid(self) -> int:
+        """The AUTO_INCREMENT value of the latest INSERT or REPLACE, or 0 if it had none, as in the drivers."""
+        return self.async_branch.lastrowid
 
     def execute(self, sql: str, parameters: "Parameters" = ()) -> int:
         """Runs one statement and returns the number of rows that it changed. Raises the driver's errors."""

@@ -11,4 +11,5 @@ on_sqlite       provides it on SQLite
 session_block   maps the transactions of that session to savepoints of the branch
 readded         notices an object that is added to that session again although its INSERT was undone
 json_values     decodes JSON in the results of that session on PostgreSQL
+mysql_dialects  chooses the dialect of that session on MariaDB and MySQL
 """

@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any, Final, Self, TypeAlias, cast
 
+from sqlalchemy import event
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.pool import NullPool
@@ -21,6 +22,7 @@ from ..calls.write_recognition import Effect, effect_of, effect_with_result
 from ..operations import Refuse
 from ..postgres.fractions import check_fractions
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
+from .mysql_dialects import DIALECTS, dialect_name, keep_limit
 from .session_block import NESTED, BranchSession, Savepoints, SessionBlock
 
 _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
@@ -43,6 +45,8 @@ def _engine(url: str, _database: Hashable) -> AsyncEngine:
     engine.dialect.supports_server_side_cursors = False
     # The participant has begun the transaction already, so a session can only check its isolation level.
     vars(engine.dialect).update(set_isolation_level=_require_isolation, reset_isolation_level=_ignore)
+    if engine.dialect.name in DIALECTS:
+        event.listen(engine.sync_engine, "before_execute", keep_limit, retval=True)
     return engine
 
 
@@ -223,8 +227,8 @@ class AsyncmyConnection:
 
     def __init__(self, branch: Any, runs: Any) -> None:
         self.branch, self.runs = branch, runs
-        self.url = f"{branch.flavor.name.lower()}+asyncmy://"
         self.database = None if runs is None else runs.address
+        self.url = f"{dialect_name(branch.flavor, self.database)}+asyncmy://"
         self.cursor = partial(_Cursor, self)
         self.block = SessionBlock(branch, _MariaDbSavepoints(branch))
         self.commit, self.rollback = self.block.commit, self.block.rollback

@@ -5,7 +5,7 @@ from decimal import Decimal
 from uuid import UUID
 
 import pytest
-from sqlalchemy import inspect, text
+from sqlalchemy import column, inspect, table, text, update
 
 from outlast import Operations
 from outlast.testing import trial
@@ -66,3 +66,39 @@ def test_a_session_reads_the_rows_of_a_procedure_and_counts_an_unchanged_upsert(
             return upsert.rowcount, session.execute(text("CALL levels()")).mappings().all()
 
     assert observed(dsn, observe) == (1, [{"sku": 1, "count": 5}])
+
+
+def test_an_ignored_insert_does_not_report_the_id_of_another_row(dsn, root, caplog):
+    rows(root, "CREATE TABLE customer(id int AUTO_INCREMENT PRIMARY KEY, email varchar(20) UNIQUE)")
+    rows(root, "CREATE TABLE tag(customer int, name varchar(20), PRIMARY KEY(customer, name))")
+    rows(root, "INSERT INTO customer VALUES (1, 'old')")
+
+    def observe(branch):
+        seen = []
+        for statement in (
+            "INSERT INTO `customer` VALUES (7, 'new')",
+            "INSERT INTO tag VALUES (7, 'gold')",
+            "INSERT IGNORE INTO tag VALUES (7, 'gold')",
+            "INSERT IGNORE customer(email) VALUES ('old')",
+        ):
+            branch.execute(statement)
+            seen.append((branch.lastrowid, branch.last_id, caplog.text.count("that inserted no row")))
+        return seen
+
+    assert observed(dsn, observe) == [(7, 7, 0), (0, 7, 0), (0, 7, 1), (0, 0, 1)]
+
+
+@pytest.mark.parametrize("scheme", ["mysql+pymysql", "mysql", "mariadb"])
+def test_a_session_has_the_dialect_of_a_sqlalchemy_url_and_never_ignores_a_limit(each_server, dsn, root, scheme):
+    rows(root, "CREATE TABLE voucher(id int PRIMARY KEY, used int)")
+    rows(root, "INSERT INTO voucher VALUES (1, 0), (2, 0), (3, 0)")
+    voucher = table("voucher", column("id"), column("used"))
+    claim = update(voucher).where(voucher.c.used == 0).values(used=1)
+
+    def observe(branch):
+        with branch.session() as session:
+            limited = [claim.with_dialect_options(**{option: 1}) for option in ("mysql_limit", "mariadb_limit")]
+            return session.connection().dialect.name, [session.execute(each).rowcount for each in limited]
+
+    dialect = "mysql" if "+" in scheme else each_server.kind
+    assert observed(f"{scheme}://{dsn.partition('://')[2]}", observe) == (dialect, [1, 1])
