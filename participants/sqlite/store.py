@@ -195,6 +195,14 @@ class Store:
             "SELECT name, sql FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ?", (f"{OWN_PREFIX}guard_*",)
         ).fetchall()
         there = {str(name): str(sql) for name, sql in rows}
+        for table in tables.values():
+            if there.keys().isdisjoint(table.guards()) and self._locks.oldest_holder(table.name)[0] is not None:
+                _log.error(
+                    "ALARM: table %s was rebuilt while prepared branches had locked some of its rows. The rebuild "
+                    "dropped the triggers that protect those rows, so check whether the migration has changed them, or "
+                    "has computed other values from them",
+                    table.name,
+                )
         for name, sql in there.items():
             if wanted.get(name) != sql:
                 self._db.execute(f"DROP TRIGGER {quoted(name)}")
@@ -461,6 +469,15 @@ class Store:
                     "that they were renamed. If they were dropped, check the columns that have taken their positions",
                     table,
                     ", ".join(replaced),
+                    key.branch,
+                    key.gid,
+                )
+            elif added := columns[len(before) :]:
+                _log.warning(
+                    "table %s has gained the columns %s since branch %s of %s was prepared. If the migration filled "
+                    "them in, it has missed the rows that this branch inserts, which get the columns' defaults",
+                    table,
+                    ", ".join(added),
                     key.branch,
                     key.gid,
                 )

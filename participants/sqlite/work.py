@@ -51,6 +51,10 @@ _PROGRESS_STEPS: Final = 4000
 _NOT_SQL_S: Final = 0.1
 """A longer pause between two deadline checks is taken for a blocking call, which does not count as time for SQL."""
 
+_SETS_SEQUENCE: Final = re.compile(
+    r"""(?:UPDATE|INTO|DELETE\s+FROM)\s+(?:main\.)?["`\[]?sqlite_sequence\b""", re.IGNORECASE
+)
+
 _AGAIN_WITHIN_S: Final = 0.1
 """The time limit for a statement that is run again only to identify the lock that blocked it."""
 
@@ -152,6 +156,7 @@ class SqliteBranch:
         "blocked",
         "branch",
         "gid",
+        "has_set_sequence",
         "statement",
     )
 
@@ -178,6 +183,8 @@ class SqliteBranch:
         """The most recent statement."""
         self.blocked: Blocked | None = None
         """The refusal for a statement that met a locked row and has not succeeded since."""
+        self.has_set_sequence = False
+        """Whether a statement has changed SQLite's AUTOINCREMENT counters directly, which no changeset records."""
 
     @property
     def idempotency_key(self) -> str:
@@ -210,6 +217,8 @@ class SqliteBranch:
             if self.blocked is None and (table := _locked_table(error)) is not None:
                 self.blocked = Blocked(table, statement=self.statement)
             raise
+        if "sqlite_sequence" in sql.lower() and _SETS_SEQUENCE.search(sql) and self._db.changes():
+            self.has_set_sequence = True
         if self.blocked is not None and self.blocked.statement[0] == sql:
             # An operation may try another row instead, such as the next free seat. That looks the same as a loop that
             # skips duplicates, which loses the locked row, so it is allowed but reported.
@@ -431,6 +440,11 @@ class Worker:
         try:
             session.attach()
             result = self._result(branch, payload)
+            if branch.has_set_sequence:
+                raise Refuse(
+                    "not_allowed: a two-phase commit cannot record changes to sqlite_sequence; use a saga step, or "
+                    "insert a row with the ID that you want"
+                )
             changes = session.changeset()
         finally:
             session.close()

@@ -799,6 +799,37 @@ async def test_a_commit_raises_an_alarm_if_a_column_may_have_been_replaced(bench
     assert bench.rows("SELECT fee_cents, cents FROM payment") == [(3, 500)]
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_rebuilding_a_table_with_locked_rows_raises_an_alarm(bench, caplog, restarts):
+    vote = await prepare_payment(bench)
+    bench.other.execute("CREATE TABLE unrelated(id INTEGER PRIMARY KEY NOT NULL)")
+    await bench.prepare("SELECT 1")
+    assert "ALARM" not in caplog.text
+    rebuild_payments(bench, "fee, cents")
+    if restarts:
+        await bench.restart()
+    assert isinstance(await bench.commit(vote.gid), Acked)
+    assert caplog.text.count("ALARM: table payment was rebuilt while prepared branches had locked") == 1
+
+
+async def test_a_commit_warns_that_a_backfill_has_missed_its_rows(bench, caplog):
+    vote = await prepare_payment(bench)
+    bench.other.execute("ALTER TABLE payment ADD COLUMN euros; UPDATE payment SET euros = cents / 100")
+    assert isinstance(await bench.commit(vote.gid), Acked)
+    assert "table payment has gained the columns euros since" in caplog.text
+    assert "ALARM" not in caplog.text
+
+
+async def test_two_phase_commit_refuses_a_change_to_a_sequence_instead_of_dropping_it(bench):
+    bench.other.execute("CREATE TABLE invoice(id INTEGER PRIMARY KEY AUTOINCREMENT); INSERT INTO invoice VALUES (1)")
+    jump = "UPDATE sqlite_sequence SET seq = 1000"
+    assert (await bench.prepare(jump)).reason.startswith("not_allowed: a two-phase commit cannot record changes")
+    vote = await bench.prepare("INSERT INTO invoice SELECT seq + 1 FROM sqlite_sequence", f"{jump} WHERE name = 'no'")
+    assert isinstance(await bench.commit(vote.gid), Acked)
+    assert isinstance(await bench.do(op="sql", statements=[jump]), Done)
+    assert bench.rows("SELECT seq FROM sqlite_sequence WHERE name = 'invoice'") == [(1000,)]
+
+
 async def test_a_writer_that_does_not_let_go_makes_the_batch_unknown(tmp_path):
     bench = Bench(tmp_path, busy_within_s=0.05)
     await bench.start()
