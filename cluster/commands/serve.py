@@ -357,10 +357,18 @@ async def _register(
         await tell_of_move(arguments.name, former_url(answer), ca=arguments.ca)
     for node in arguments.register:
         if node not in looked and node not in _named(looked):
-            say(
-                f"{node} does not answer: if it belongs to another cluster, register {arguments.name} there",
-                on_stderr=True,
-            )
+            trouble = await _trouble_with(node, token, arguments.ca)
+            say(f"{node} {trouble}: if it belongs to another cluster, register {arguments.name} there", on_stderr=True)
+
+
+async def _trouble_with(url: str, token: str | None, ca: Path | None) -> str:
+    """Say why a node has not described its cluster."""
+    try:
+        async with Caller(token=token, ca=ca) as caller:
+            answer = await caller.once("GET", f"{url}/v1/cluster", within_s=_LOOK_S)
+    except Unreachable:
+        return "does not answer"
+    return f"rejects this participant ({answer.trouble})" if answer.status in (401, 403) else "does not answer"
 
 
 async def _look(urls: Sequence[str], token: str | None, ca: Path | None, stop: asyncio.Event) -> dict[str, Any]:

@@ -428,7 +428,7 @@ def _participants(facts: ClusterFacts, limit_s: float) -> Iterable[Finding]:
             where=f"participant {each['name']}",
             what=(
                 f"the leader cannot reach it at {each['url']}: {each['trouble']}; "
-                f"{each['owed']} messages are waiting for it"
+                f"{each['owed']} {'message is' if each['owed'] == 1 else 'messages are'} waiting for it"
             ),
             todo=f"{remedy}; the waiting messages are then sent immediately{_rename_caution(each, facts)}",
             since=since,
@@ -469,7 +469,8 @@ def _stuck(txn: Mapping[str, Any], flight: InFlight) -> Finding:
         where=f"transaction {txn['gid']}",
         what=f"{txn['state']} for {lasting(flight.age_s)}: {'; '.join(flight.why)}",
         todo=(
-            f"{remedy}: the leader resends the decision until it is acknowledged. If that never happens: "
+            f"{remedy}: the leader resends the decision until it is acknowledged. If the participant is gone for "
+            "good, first end the branch in its database (`outlast help TROUBLESHOOTING`), and then record that: "
             f"outlast tx resolve {txn['gid']} --branch {branch} --{txn['decision']}"
             if decided
             else f"the transaction aborts at its timeout; to abort it now: outlast tx abort {txn['gid']}"
@@ -488,7 +489,8 @@ def _heuristic(txn: Mapping[str, Any]) -> Finding:
         if any(row["heuristic"] == "unknown" for row in rows):
             names += (
                 " (the participant has no record of work that it acknowledged: Outlast's tables may have been dropped,"
-                " emptied or restored from a backup, or the branch was resolved manually)"
+                " emptied or restored from a backup, a failover may have lost the branch, or someone has ended it"
+                " manually)"
             )
         return Finding(
             severity=Severity.CRITICAL,

@@ -53,15 +53,31 @@ def judge(txn: Mapping[str, Any], now: float, *, limit_s: float) -> Iterable[Fin
 def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, since: float | None) -> Finding:
     gid, branch, participant = txn["gid"], each["branch"], each["participant"]
     resolve = f"outlast tx resolve {gid} --branch {branch}"
+    is_unsendable = (each["trouble"] or "").startswith("no_result:")
+    # A participant that keeps running may finish the work itself, and one that did not answer may have done so already.
+    stop_and_check = f"stop {participant}, and check in its data"
     if each["for"] in ("undo", "operator"):
-        what, by_hand = "undo", f"compensate the step manually, then: {resolve} --abort --note '...'"
+        what = "undo"
+        by_hand = (
+            f"{stop_and_check} whether the step took effect and has not been compensated. Only in that case, "
+            f"compensate it manually. In either case, then run: {resolve} --abort --note '...'"
+        )
     elif txn["decision"] is None and "closing" not in txn:
         what, by_hand = "do", f"cancel the saga: outlast tx abort {gid}"
     elif txn["decision"] is None:
         what = "report whether it has done"
-        by_hand = f"find out whether the step is done, which decides the saga: {resolve} --commit|--abort --note '...'"
+        by_hand = (
+            f"{stop_and_check} whether the step is done. Your answer decides the saga: "
+            f"{resolve} --commit|--abort --note '...'"
+        )
+    elif is_unsendable:
+        what, by_hand = "do", f"perform the step manually, then run: {resolve} --commit --note '...'"
     else:
-        what, by_hand = "do", f"perform the step manually, then: {resolve} --commit --note '...'"
+        what = "do"
+        by_hand = (
+            f"{stop_and_check} whether the step is done. If it is not, perform it manually. In either case, then run: "
+            f"{resolve} --commit --note '...'"
+        )
     if [row["branch"] for row in txn["branches"]] == [branch, DELIVERED]:
         give_up = (
             "give up the subscriber's stuck events on this topic: "
@@ -75,7 +91,7 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
     said = each["trouble"] or "no answer"
     first = f"fix {participant}: the call is retried within a minute, and its last error is shown until then. Otherwise"
     what = f"{participant} keeps failing to {what} {branch}"
-    if said.startswith("no_result:"):
+    if is_unsendable:
         what = f"the step {branch} cannot be sent to {participant}"
         first = "retries cannot supply the missing result, so"
     if each["for"] == "operator":

@@ -49,7 +49,10 @@ def is_resolved(txn: Transaction, name: str, outcome: Decision, tally: Tally) ->
         )
     why = _not_owed(txn, branch, tally)
     if why is not None:
-        raise Conflict(f"branch {name} of {txn.gid} needs no resolution: {why}{nothing}", code="nothing_owed")
+        caution = ""
+        if branch.kind is not None:
+            caution = ". If you have done this step's work manually, check whether the participant has done it too"
+        raise Conflict(f"branch {name} of {txn.gid} needs no resolution: {why}{nothing}{caution}", code="nothing_owed")
     return False
 
 

@@ -33,7 +33,8 @@ def resolve_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--tell",
         action="store_true",
-        help="also send the outcome to the participant. This cannot run a saga step or deliver an event",
+        help="also send the outcome to the participant, instead of doing the work manually. With --abort, this runs a "
+        "saga step's compensation. It cannot run the step itself or deliver an event",
     )
     add_participant_access(command)
 
@@ -43,6 +44,7 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
     # An unusable token file must fail the command before anything is recorded.
     token_file, ca = participant_access(arguments) if arguments.tell else (None, None)
     common, own = participant_tokens(arguments, token_file)
+    had_ended = arguments.tell and await _is_ended_saga(caller, arguments.gid)
     path = path_to(arguments.gid, "/resolve")
     body = {"branch": arguments.branch, "outcome": arguments.outcome, "note": arguments.note}
     answer = await caller.anywhere("POST", path, body=body, within_s=PATIENCE_S)
@@ -56,9 +58,7 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
     if not arguments.tell:
         print_as_asked(arguments, txn)
         if not arguments.json:
-            hint = ", or run this again with --tell" if can_tell else ""
-            by_hand = "carry it out manually" if is_saga(txn) else "end the branch in its database"
-            print(f"recorded; the participant was not told: {by_hand}{hint}")
+            print(f"recorded; the participant was not told. {_if_not_done_yet(txn, arguments.outcome)}")
         return OK
     if not can_tell:
         trouble = "--tell cannot run a saga step"
@@ -68,36 +68,86 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
             f"the step: check whether {name} has done the work, and otherwise do it manually"
         )
         return _report(arguments, txn, told, said, UNKNOWN)
-    return await _tell(arguments, caller, txn, name, token=own.get(name, common), ca=ca)
+    return await _tell(arguments, caller, txn, name, token=own.get(name, common), ca=ca, had_ended=had_ended)
+
+
+def _if_not_done_yet(txn: dict[str, Any], outcome: str) -> str:
+    """What remains to be done after a resolution. Most operators have done the work, and must not repeat it."""
+    if not is_saga(txn):
+        return "If you have not ended the branch in its database yet, do so now, or run this again with --tell"
+    if outcome == "commit":
+        return "Outlast will not run the step, so if it is not done yet, perform it manually"
+    return (
+        "Outlast will not run the compensation, so if the step took effect and you have not compensated it yet, do "
+        "that manually"
+    )
+
+
+async def _is_ended_saga(caller: Caller, gid: str) -> bool:
+    """Whether the transaction is a saga that has ended. Errors are left to the request that follows."""
+    answer = await caller.anywhere("GET", path_to(gid), within_s=PATIENCE_S)
+    return answer.status == 200 and is_saga(txn := transaction(answer)) and txn["ended_at"] is not None
+
+
+async def _lacks_record(direct: Caller, url: str, gid: str, step: str) -> bool:
+    """Whether a participant reports that it has no record of a step. Raises `Unreachable`."""
+    answer = await direct.once("GET", f"{url}/branches?gid={gid}", within_s=PATIENCE_S)
+    lists_steps = answer.status == 200 and isinstance(answer.body, dict) and answer.body.get("steps") is True
+    rows = answer.body.get("branches") if lists_steps else None
+    return isinstance(rows, list) and not any(isinstance(row, dict) and row.get("branch") == step for row in rows)
 
 
 async def _tell(
-    arguments: argparse.Namespace, caller: Caller, txn: dict[str, Any], name: str, *, token: str | None, ca: Path | None
+    arguments: argparse.Namespace,
+    caller: Caller,
+    txn: dict[str, Any],
+    name: str,
+    *,
+    token: str | None,
+    ca: Path | None,
+    had_ended: bool,
 ) -> int:
-    """Send the recorded decision to the participant, because the nodes no longer do."""
+    """Send the recorded decision to the participant, because the nodes no longer do.
+
+    had_ended: the transaction is a saga that ended before this command. A participant that has deleted the saga's
+        records acknowledges a compensation without running it.
+    """
     answer = await caller.anywhere("GET", f"/v1/participants/{name}", within_s=PATIENCE_S)
     url = str(participant(answer)["url"])
     body = {"gid": txn["gid"], "branch": arguments.branch, "epoch": txn["epoch"]}
     call = "undo" if is_saga(txn) else arguments.outcome
     told: dict[str, Any] = {"participant": name, "status": None, "state": None, "trouble": None}
+    still_owed = f"The nodes will not retry the {call}, so " + (
+        "check whether the step has been compensated, and otherwise compensate it manually"
+        if is_saga(txn)
+        else f"run this command again once {name} works"
+    )
     try:
         async with Caller([url], token=token, ca=ca) as direct:
+            is_forgotten = had_ended and await _lacks_record(direct, url, txn["gid"], arguments.branch)
             heard = await direct.once("POST", f"{url}/{call}", body=body, within_s=PATIENCE_S)
     except Unreachable as error:
         told["trouble"], status = str(error), UNKNOWN
-        said = f"recorded; the {call} was sent to {name}, but its result is unknown: {error}"
+        said = f"recorded; the {call} was sent to {name}, but its result is unknown: {error}. {still_owed}"
     else:
         told["status"] = heard.status
         state = heard.body.get("state") if isinstance(heard.body, dict) else None
         told["state"] = state
-        if heard.status == 200:
+        if heard.status == 200 and is_forgotten:
+            told["trouble"], status = "the participant has no record of the step", UNKNOWN
+            said = (
+                f"recorded, but {name} has compensated nothing: it has no record of the step, and it deletes such "
+                "records once a saga has ended. If the step took effect and has not been compensated, do that manually"
+            )
+        elif heard.status == 200:
             status, said = OK, f"recorded, and {name} has applied it"
         elif heard.status == 409:
             status = FAILED
             said = f"recorded, but {name} reports that its branch is {state}, and changed nothing: inspect its database"
         else:
             told["trouble"] = heard.trouble
-            status, said = UNKNOWN, f"recorded; the {call} was sent to {name}, which responded: {heard.trouble}"
+            status = UNKNOWN
+            said = f"recorded; the {call} was sent to {name}, which responded: {heard.trouble}. {still_owed}"
     return _report(arguments, txn, told, said, status)
 
 

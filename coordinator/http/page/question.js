@@ -2,6 +2,9 @@
 
 import { byId, make } from "./dom.js";
 
+/** Ends the latest question. The browser sends the `close` event later, possibly after the dialog has opened again. */
+let finish = () => {};
+
 /**
  * Show the dialog, and call `act` with the form's fields when the user confirms. If `act` fails, the dialog stays open
  * and shows the error. Resolves to the result of `act`, or to undefined if the user cancels. `isAlone` means that there
@@ -10,6 +13,7 @@ import { byId, make } from "./dom.js";
 export function question({ title, text, yes, fields = [], act, isGrave = true, isAlone = false }) {
   const dialog = byId("question");
   if (dialog.open) return Promise.resolve(undefined);
+  finish();
   const form = dialog.querySelector("form");
   const trouble = byId("question-trouble");
   const button = byId("question-yes");
@@ -36,14 +40,15 @@ export function question({ title, text, yes, fields = [], act, isGrave = true, i
         button.disabled = false;
       }
     };
-    const no = () => dialog.close();
-    form.addEventListener("submit", submit);
-    byId("question-no").addEventListener("click", no);
-    dialog.addEventListener("close", () => {
-      form.removeEventListener("submit", submit);
-      byId("question-no").removeEventListener("click", no);
+    const listening = new AbortController();
+    const { signal } = listening;
+    finish = () => {
+      listening.abort();
       resolve(answer);
-    }, { once: true });
+    };
+    form.addEventListener("submit", submit, { signal });
+    byId("question-no").addEventListener("click", () => dialog.close(), { signal });
+    dialog.addEventListener("close", () => dialog.open || finish(), { signal });
     dialog[isAlone ? "show" : "showModal"]();
     (dialog.querySelector("input, select") ?? byId("question-no")).focus();
   });

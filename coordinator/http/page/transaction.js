@@ -84,12 +84,14 @@ function waits(txn, changed) {
   return make("section", { "aria-labelledby": "waits-title" },
     make("h3", { id: "waits-title" }, "Waiting for"),
     make("ul", { class: "waits" }, rows.map((each) => make("li", {},
-      make("span", {}, each.branch && make("strong", {}, each.branch), " ", AWAITED[each.for]?.(each) ?? each.for,
+      make("span", {}, each.branch && make("strong", {}, each.branch), " ",
+        each.for === "step" && isPivotInQuestion(txn, each.branch) ? "has not reported whether its step is done"
+          : AWAITED[each.for]?.(each) ?? each.for,
         (each.trouble || each.down_since) && make("span", { class: "trouble" }, withException(each.trouble, each.exception) ?? "no answer",
           each.down_since && age(each.down_since, ", for ")),
         each.stuck && make("span", { class: "trouble" }, "Stuck: it has failed ",
           each.tries ? `${plural(each.tries, "time")} ` : "", age(each.since, "for "),
-          txn.decision === null ? ", and is retried until it times out." : ", and is retried indefinitely.")),
+          txn.decision === null && !txn.closing ? ", and is retried until it times out." : ", and is retried indefinitely.")),
       remedy(txn, each, changed),
     ))));
 }
@@ -99,8 +101,14 @@ function remedy(txn, { for: awaited, branch }, changed) {
   const button = (text, act) => make("button", { type: "button", "data-key": `${text} ${branch}`, on: {
     click: () => act(txn, branch).then(changed) } }, text);
   if (awaited === "completion") return may("complete") ? button("Complete …", complete) : null;
-  return may("resolve") && txn.decision !== null && ["ack", "operator", "undo", "step"].includes(awaited)
+  const isResolvable = txn.decision !== null || isPivotInQuestion(txn, branch);
+  return may("resolve") && isResolvable && ["ack", "operator", "undo", "step"].includes(awaited)
     ? button("Resolve …", resolve) : null;
+}
+
+/** Whether the saga has timed out or was cancelled, and cannot end until it knows whether this pivot is done. */
+function isPivotInQuestion(txn, name) {
+  return txn.decision === null && Boolean(txn.closing) && txn.branches.find((each) => each.branch === name)?.kind === "pivot";
 }
 
 function asked(txn) {
@@ -144,16 +152,31 @@ function abort(txn) {
   });
 }
 
-function resolve(txn, branch) {
-  const outcome = make("select", {},
-    make("option", { value: "commit" }, "committed"), make("option", { value: "abort" }, "aborted"));
-  outcome.value = txn.decision;
-  return question({
-    title: `Was the branch ${branch} resolved manually?`,
-    text: [
+/** What an operator must do before recording a resolution. */
+function instructions(txn) {
+  if (txn.protocol !== "saga") {
+    return [
       "This changes no database. Commit or roll back the branch there first, because Outlast will send it no further messages.",
       `The decision is to ${txn.decision}.`,
-    ],
+    ];
+  }
+  const check = {
+    abort: "Then check in its data whether the step took effect and has not been compensated. Only in that case, compensate it manually.",
+    commit: "Then check in its data whether the step is done. If it is not, perform it manually.",
+  }[txn.decision] ?? "Then check in its data whether the step is done. Your answer decides the saga.";
+  return ["This changes no database, and Outlast will send no further messages for this step.",
+    `First stop the participant, so that it cannot do the same work as you. ${check}`];
+}
+
+function resolve(txn, branch) {
+  const isSaga = txn.protocol === "saga";
+  const outcome = make("select", { required: "" },
+    make("option", { value: "commit" }, isSaga ? "done" : "committed"),
+    make("option", { value: "abort" }, isSaga ? "compensated, or never done" : "aborted"));
+  outcome.value = txn.decision ?? ""; // an answer that decides the saga has no default
+  return question({
+    title: `Was the ${isSaga ? "step" : "branch"} ${branch} resolved manually?`,
+    text: instructions(txn),
     fields: [
       field("outcome", "State in the database", outcome),
       field("note", "Note (optional)", make("input", { maxlength: "500", autocomplete: "off" })),

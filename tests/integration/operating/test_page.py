@@ -357,6 +357,25 @@ async def test_a_saga_that_is_stuck_is_seen_at_a_glance(tab: Tab, scripted: Scri
             await tab.click("All transactions")
 
 
+async def test_an_operator_decides_a_saga_whose_pivot_does_not_answer(tab, node, scripted):
+    await node.register("post", scripted.url)
+    scripted.rule = hang
+    gid = await submitted(node, protocol="saga", branches=[{"participant": "post", "kind": "pivot"}], wait="none")
+    await eventually(lambda: any(each.call == "do" for each in scripted.heard))
+    await node.call("POST", f"/v1/transactions/{gid}/abort?wait=none")
+    await tab.go(f"{node.url}/#/tx/{gid}")
+    await tab.sees("has not reported whether its step is done")
+    await tab.click("Resolve …")
+    await tab.sees("Your answer decides the saga")
+    assert await tab.run("document.querySelector('[name=outcome]').validity.valueMissing")
+    # The first dialog's `close` event arrives after the second has opened, and must not disable it.
+    await tab.run("document.getElementById('question').close(); document.querySelector('[data-key^=Resolve]').click()")
+    await tab.run("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
+    await tab.run("document.querySelector('[name=outcome]').value = 'commit'")
+    await tab.click("Record it")
+    await tab.sees("Committed after")
+
+
 async def test_the_cause_of_a_failure_is_shown(tab: Tab, node: RunningNode, scripted: ScriptedParticipant) -> None:
     scripted.rule = saying({"code": "pending", "reason": "operation_failed", "exception": "KeyError: 'sku'"}, 503)
     await node.register("stock", scripted.url)

@@ -451,6 +451,7 @@ def test_a_failing_step_is_reported_with_its_error_and_the_command_to_resolve_it
     assert "closed" in found.what
     assert f"outlast tx resolve {GID} --branch money {command}" in found.todo
     assert "retried within a minute, and its last error is shown until then" in found.todo
+    assert "stop bank, and check in its data whether the step" in found.todo, "or the work may be done twice"
     assert "give-up" not in found.todo, "that command is only for events"
 
 

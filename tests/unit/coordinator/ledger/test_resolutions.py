@@ -382,3 +382,24 @@ async def test_tell_does_not_report_success_for_a_saga_step_that_it_cannot_run(
     assert (await node.show(gid))["branches"][0]["resolved"]["outcome"] == "commit"
     if form:
         assert json.loads(out)["told"]["trouble"] == "--tell cannot run a saga step"
+
+
+@pytest.mark.parametrize(("records", "status"), [([], 3), ([{"branch": "bank", "state": "done"}], 0)])
+async def test_tell_does_not_report_a_compensation_that_the_participant_no_longer_runs(
+    node, tx, scripted, records, status
+):
+    scripted.rule = on("do", hang, lambda _: http(500))
+    await node.register("bank", scripted.url)
+    saga = {"protocol": "saga", "wait": "none", "branches": [{"participant": "bank"}]}
+    gid = (await node.call("POST", "/v1/transactions", saga)).json["gid"]
+    await eventually(lambda: scripted.heard)
+    await node.call("POST", f"/v1/transactions/{gid}/abort")
+    command = ("resolve", gid, "--branch", "bank", "--abort")
+    got, _, err = await tx(*command, "--tell")
+    assert (got, "The nodes will not retry the undo" in err) == (3, True)
+    assert "--tell" not in (await tx(*command))[1], "after a manual compensation, that would compensate twice"
+    assert (await node.call("GET", f"/v1/transactions/{gid}?wait=ended")).json["ended_at"]
+
+    scripted.rule = on("undo", saying({"state": "undone"}), saying({"steps": True, "branches": records}))
+    got, _, err = await tx(*command, "--tell")
+    assert (got, "bank has compensated nothing" in err) == (status, not records)
