@@ -120,7 +120,7 @@ class PostgresFacts:
 
     unreplicated: the number of commits that wait for a synchronous standby, and the longest wait.
     trouble: the reason why the server could not be inspected.
-    former_primaries: the hosts of the DSN that accept writes although a standby has replaced them, with the evidence.
+    divergence: describes the hosts of the DSN that accept writes on different timelines, if there are any.
     steps_kept: by cluster, the number of step records unchanged for an hour, in the tables that the user may read.
     """
 
@@ -132,7 +132,7 @@ class PostgresFacts:
     unreplicated: tuple[int, float] = (0, 0.0)
     steps_kept: Counter[str] = field(default_factory=Counter)
     has_several_hosts: bool = False
-    former_primaries: Mapping[str, str] = field(default_factory=dict)
+    divergence: str | None = None
     trouble: str | None = None
     now: float = field(default_factory=time.time)
 
@@ -152,8 +152,6 @@ async def look(where: str, dsn: str) -> PostgresFacts:
     try:
         dialer = Dialer(address_of(dsn), _PATIENCE_S)
         session = {"application_name": "outlast doctor", "statement_timeout": f"{_PATIENCE_S:g}s"}
-        facts.has_several_hosts = dialer.has_several_hosts
-        facts.former_primaries = {str(host): why for host, why in (await dialer.survey()).items()}
         # Accept a read-only server if no other is available.
         connection = await dialer.dial(session, any_will_do=True)
     except (Misconfigured, Unavailable) as error:
@@ -169,6 +167,8 @@ async def look(where: str, dsn: str) -> PostgresFacts:
         facts.trouble = said(error)
     finally:
         connection.terminate()
+    if dialer.has_several_hosts:
+        facts.has_several_hosts, facts.divergence = True, (await dialer.survey()).divergence
     return facts
 
 
@@ -349,14 +349,10 @@ def _settings(facts: PostgresFacts) -> Iterable[Finding]:
 
 def _failover(facts: PostgresFacts) -> Iterable[Finding]:
     about = partial(finding, facts.where)
-    for host, why in facts.former_primaries.items():
-        yield about(
-            Severity.CRITICAL,
-            "former_primary",
-            f"{host} lacks recent commits: {why}",
-            "stop that server, check whether anything has written to it since the failover, and rebuild it as a "
-            "standby",
-        )
+    if facts.divergence is not None:
+        from outlast.participants.postgres.checks import CHOOSE_A_PRIMARY  # needs the driver
+
+        yield about(Severity.CRITICAL, "several_primaries", facts.divergence, CHOOSE_A_PRIMARY)
     if facts.has_several_hosts and not facts.settings["synchronous_standby_names"]:
         yield about(
             Severity.WARNING,

@@ -13,6 +13,7 @@ from .connection import PostgresConnection
 from .dial import POOLER
 from .dialect import TABLES, creates
 from .names import identifier
+from .timelines import Survey
 
 _log = logging.getLogger(__name__)
 
@@ -32,6 +33,11 @@ _SYNCHRONOUS: Final = frozenset({"on", "remote_apply"})
 """The values of synchronous_commit with which a commit survives the loss of a primary with synchronous standbys."""
 
 PLAIN_SESSION: Final[Mapping[str, str]] = {"application_name": "outlast"}
+
+CHOOSE_A_PRIMARY: Final = (
+    "find out which one your applications use, and stop the other or remove it from the DSN. Keep the other's data "
+    "until you have checked it for commits that the primary lacks"
+)
 
 _RIGHTS: Final = ("SELECT", "INSERT", "UPDATE", "DELETE")
 
@@ -116,6 +122,22 @@ async def check(connection: Any, settings: PreparedSettings, *, accept_unsafe: b
         else:
             session["client_connection_check_interval"] = _CHECK_CLIENT
     return session
+
+
+def require_one_primary(survey: Survey) -> None:
+    """Raises `Misconfigured` if several hosts could be the primary, and warns if that cannot be ruled out."""
+    if survey.divergence is not None:
+        raise Misconfigured(f"{survey.divergence}: {CHOOSE_A_PRIMARY}")
+    if None in survey.primaries.values():
+        _log.warning(
+            "a former primary cannot be recognized, because this user cannot call pg_control_system, "
+            "pg_current_wal_lsn or pg_walfile_name"
+        )
+    elif survey.primaries and survey.unreachable:
+        _log.warning(
+            "%s did not answer; if a standby there has been promoted, this participant is about to use the old primary",
+            ", ".join(map(str, survey.unreachable)),
+        )
 
 
 async def identity_of(connection: Any) -> str:

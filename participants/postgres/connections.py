@@ -26,7 +26,7 @@ from ..prepared.connection import Locked
 from ..prepared.connection_queue import Rank
 from ..prepared.database import Misconfigured
 from ..prepared.settings import PreparedSettings
-from .checks import PLAIN_SESSION, check, check_connection, create_tables, identity_of
+from .checks import PLAIN_SESSION, check, check_connection, create_tables, identity_of, require_one_primary
 from .connection import PostgresConnection
 from .dial import Dialer, said
 from .dsn import address_of
@@ -75,8 +75,8 @@ class Connections:
             _log.warning(
                 "the driver does not support channel_binding: use sslmode=verify-full to authenticate the server"
             )
-        for host, why in (await self._dialer.survey()).items():
-            self._dialer.report_outdated(host, why)
+        if self._dialer.has_several_hosts:
+            require_one_primary(await self._dialer.survey())
         connection = await self._dialer.dial(PLAIN_SESSION)
         try:
             async with asyncio.timeout(2 * self.timeout_s):

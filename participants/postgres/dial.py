@@ -5,7 +5,7 @@ connection too, and would report that a branch prepared a moment ago does not ex
 writes is used. The most recent primary is tried first. The next host is tried as soon as that one has refused, or has
 been silent for `STAGGER_S`, because a machine that is down must not delay the connection to its successor.
 
-A former primary that accepts writes again is skipped too (see `timelines`), if this process has seen its successor.
+A former primary that accepts writes again is skipped too (see `timelines`), if this process has used its successor.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from ..manager import Unavailable, unreachable
 from ..prepared.database import Misconfigured
 from ..prepared.dsn import Host
 from .dsn import Address
-from .timelines import Timeline, Timelines, timeline_of
+from .timelines import Survey, Timeline, UsedTimelines, timeline_of
 
 _log = logging.getLogger(__name__)
 
@@ -41,6 +41,9 @@ POOLER: Final = (
 _NO_SUCH_SETTING: Final = "42704"
 _BAD_VALUE: Final = "22023"
 
+_Opened = tuple[Any, Timeline | None]
+"""A connection, and the timeline of its server."""
+
 
 class _OnlyReads(Exception):
     """The server is not the primary, at least not at this moment."""
@@ -54,7 +57,7 @@ class Dialer:
         self._within_s = address.connect_within_s or within_s
         self._hosts = list(address.hosts)
         """The hosts, in the order in which they are tried."""
-        self._timelines = Timelines()
+        self._timelines = UsedTimelines()
         self._reported: set[Host] = set()
 
     @property
@@ -62,55 +65,49 @@ class Dialer:
         """Whether the DSN provides for a failover."""
         return len(self._hosts) > 1
 
-    async def survey(self) -> dict[Host, str]:
-        """Asks all hosts for their timelines, so that `dial` avoids former primaries. Returns those, with the reason.
-
-        Hosts that fail are left out. `dial` reports the failures if no host can be used.
-        """
-        if not self.has_several_hosts:
-            return {}
-        found: dict[Host, Timeline | None] = {}
+    async def survey(self) -> Survey:
+        """Finds out which hosts accept writes. `dial` reports the errors of the others, if it cannot use any host."""
+        primaries: dict[Host, Timeline | None] = {}
+        silent = list(self._hosts)
 
         async def ask(host: Host) -> None:
-            with contextlib.suppress(Unavailable, Misconfigured, _OnlyReads):
-                connection, found[host] = await self._open(host, {}, "read-write")
-                connection.terminate()
-                if deadline.when() is None:
-                    deadline.reschedule(asyncio.get_running_loop().time() + SURVEY_S)
+            try:
+                connection, primaries[host] = await self._open(host, {}, "read-write")
+            except (Unavailable, Misconfigured):
+                return
+            except _OnlyReads:
+                silent.remove(host)
+                return
+            connection.terminate()
+            silent.remove(host)
+            if deadline.when() is None:
+                deadline.reschedule(asyncio.get_running_loop().time() + SURVEY_S)
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(None) as deadline:
                 await asyncio.gather(*map(ask, self._hosts))
-        return {host: why for host, its in found.items() if (why := self._timelines.why_outdated(its)) is not None}
-
-    def report_outdated(self, host: Host, why: str) -> None:
-        """Logs an alarm about a former primary, once for each host."""
-        if host not in self._reported:
-            self._reported.add(host)
-            _log.error(
-                "ALARM: the PostgreSQL server at %s is not used: %s. Stop that server, or rebuild it as a standby. If "
-                "you mean to return to it and lose the newer commits, stop the promoted server and restart this "
-                "participant",
-                host,
-                why,
-            )
+        return Survey(primaries, tuple(silent))
 
     async def dial(self, session: Mapping[str, str], *, any_will_do: bool = False) -> Any:
         """Connects with the settings `session`. Raises `Unavailable`, or `Misconfigured` if a retry cannot help.
 
         any_will_do: also accept a read-only server, if it is the only host.
         """
-        if self.has_several_hosts:
-            return await self._first(session)
         try:
-            return await self._try(self._hosts[0], session, "any" if any_will_do else "read-write")
+            connection, timeline = await (
+                self._first(session)
+                if self.has_several_hosts
+                else self._try(self._hosts[0], session, "any" if any_will_do else "read-write")
+            )
         except _OnlyReads:
             raise Misconfigured(ONLY_READS) from None
+        self._timelines.note(timeline)
+        return connection
 
-    async def _first(self, session: Mapping[str, str]) -> Any:
+    async def _first(self, session: Mapping[str, str]) -> _Opened:
         """Returns a connection to the first host that accepts writes."""
         waiting = list(self._hosts)
-        trying: dict[asyncio.Task[Any], Host] = {}
+        trying: dict[asyncio.Task[_Opened], Host] = {}
         failed: dict[Host, Exception] = {}
         try:
             while waiting or trying:
@@ -136,15 +133,22 @@ class Dialer:
             raise Misconfigured(f"no host of the DSN accepts writes: {told}")
         raise unreachable(f"no host of the DSN accepts writes: {told}")
 
-    async def _try(self, host: Host, session: Mapping[str, str], wanted: str) -> Any:
+    async def _try(self, host: Host, session: Mapping[str, str], wanted: str) -> _Opened:
         connection, timeline = await self._open(host, session, wanted)
         if (why := self._timelines.why_outdated(timeline)) is not None:
             connection.terminate()
-            self.report_outdated(host, why)
-            raise unreachable(f"the server is not used: {why}")
-        return connection
+            if host not in self._reported:
+                self._reported.add(host)
+                _log.error(
+                    "ALARM: the PostgreSQL server at %s is not used, because %s. If you mean to return to that "
+                    "server, and to lose the commits that it lacks, restart this participant",
+                    host,
+                    why,
+                )
+            raise unreachable(f"the server is not used, because {why}")
+        return connection, timeline
 
-    async def _open(self, host: Host, session: Mapping[str, str], wanted: str) -> tuple[Any, Timeline | None]:
+    async def _open(self, host: Host, session: Mapping[str, str], wanted: str) -> _Opened:
         connection = await self._connect(host, session, wanted)
         try:
             async with asyncio.timeout(self._within_s):
@@ -155,7 +159,6 @@ class Dialer:
         except BaseException:
             connection.terminate()
             raise
-        self._timelines.note(timeline)
         return connection, timeline
 
     async def _connect(self, host: Host, session: Mapping[str, str], wanted: str) -> Any:
@@ -186,13 +189,13 @@ class Dialer:
             raise Misconfigured(f"the DSN cannot be used: {error}") from None
 
 
-async def _give_up(trying: Mapping[asyncio.Task[Any], Host]) -> None:
+async def _give_up(trying: Mapping[asyncio.Task[_Opened], Host]) -> None:
     """Ends the attempts that are no longer needed, and the connections that they have made."""
     for task in trying:
         task.cancel()
     for found in await asyncio.gather(*trying, return_exceptions=True):
-        if isinstance(found, asyncpg.Connection):
-            found.terminate()
+        if isinstance(found, tuple):
+            found[0].terminate()
 
 
 def said(error: BaseException) -> str:

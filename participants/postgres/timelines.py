@@ -1,14 +1,18 @@
-"""Tells a former primary from the standby that has replaced it.
+"""Notices a former primary that accepts writes beside the standby that has replaced it.
 
-After a failover, the old primary may start again and accept writes, for example because its machine has rebooted. It
-lacks everything that was committed since the promotion. Each promotion starts a timeline with a higher number, so among
-servers with the same system identifier, only the one on the highest timeline is current.
+After a failover, the old primary may start again, for example because its machine has rebooted. It lacks everything
+that was committed since the promotion. Each promotion starts a timeline with a higher number, so two writable servers
+with the same system identifier and different timelines have diverged. The higher timeline is not always the right one:
+it may belong to a standby that was promoted for a drill. Only an operator can choose between the two.
 """
 
 import logging
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import asyncpg
+
+from ..prepared.dsn import Host
 
 _log = logging.getLogger(__name__)
 
@@ -21,10 +25,17 @@ class Timeline(NamedTuple):
 
 
 async def timeline_of(connection: Any) -> Timeline | None:
-    """Returns the timeline of a primary. Returns None for a standby, or if the provider does not reveal it."""
+    """Returns the timeline of a primary. Returns None for a standby, or if the server does not reveal it."""
     # The control file shows a new timeline only after the next checkpoint, but the WAL file's name shows it at once.
     query = "SELECT system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8) FROM pg_control_system()"
+    # Asking first keeps "permission denied" errors out of the server's log.
+    may_ask = (
+        "SELECT NOT pg_is_in_recovery() AND bool_and(has_function_privilege(name, 'EXECUTE'))"
+        " FROM unnest(ARRAY['pg_control_system()', 'pg_current_wal_lsn()', 'pg_walfile_name(pg_lsn)']) AS name"
+    )
     try:
+        if not await connection.fetchval(may_ask):
+            return None
         system, number = await connection.fetchrow(query)
     except asyncpg.PostgresError as error:
         _log.debug("the server's timeline cannot be read: %s", error)
@@ -32,14 +43,38 @@ async def timeline_of(connection: Any) -> Timeline | None:
     return Timeline(system, int(number, 16))
 
 
-class Timelines:
-    """The highest timeline that this process has seen for each system identifier."""
+class Survey(NamedTuple):
+    """What the hosts of a DSN have answered.
+
+    primaries: the hosts that accept writes, with their timelines as far as they are known.
+    unreachable: the hosts that gave no answer, and may accept writes too.
+    """
+
+    primaries: Mapping[Host, Timeline | None]
+    unreachable: tuple[Host, ...] = ()
+
+    @property
+    def divergence(self) -> str | None:
+        """Describes the writable copies of one server that are on different timelines, if there are any."""
+        known = {host: its for host, its in self.primaries.items() if its is not None}
+        diverged = [
+            f"{host} (timeline {its.number})"
+            for host, its in known.items()
+            if any(other.system == its.system and other.number != its.number for other in known.values())
+        ]
+        if not diverged:
+            return None
+        return f"{' and '.join(diverged)} are copies of one server that have diverged, and each accepts writes"
+
+
+class UsedTimelines:
+    """The highest timeline that this process has used for each system identifier."""
 
     def __init__(self) -> None:
         self._highest: dict[int, int] = {}
 
     def note(self, timeline: Timeline | None) -> None:
-        """Records the timeline of a server that accepts writes."""
+        """Records the timeline of a connection that is going to be used."""
         if timeline is not None:
             self._highest[timeline.system] = max(timeline.number, self._highest.get(timeline.system, 0))
 
@@ -48,6 +83,6 @@ class Timelines:
         if timeline is None or timeline.number >= (highest := self._highest.get(timeline.system, 0)):
             return None
         return (
-            f"it is a former primary that accepts writes on timeline {timeline.number}, although a standby has been "
-            f"promoted to timeline {highest}"
+            f"it is a former primary or an older backup: it is on timeline {timeline.number}, but this process has "
+            f"already used timeline {highest}"
         )

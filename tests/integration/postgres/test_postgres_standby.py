@@ -14,6 +14,8 @@ from outlast.cluster.lab.servers.postgres import PostgresServer
 from outlast.cluster.lab.servers.server import server_folder
 from outlast.coordinator.protocol.messages import Acked, Done, Prepared, ReadOnly
 from outlast.participants.manager import Unavailable
+from outlast.participants.operations import Operations
+from outlast.participants.postgres import Misconfigured, PostgresManager
 from outlast.participants.postgres.checks import identity_of
 from outlast.participants.postgres.names import transaction_name
 from tests.support.postgres_bench import UPDATE, bench_on
@@ -332,27 +334,30 @@ async def test_a_former_primary_that_comes_back_is_not_used(caplog):
             await eventually(is_replicated, "the standby has the tables")
             await pair.primary.kill()
             await pair.standby.single("SELECT pg_promote()")
-            await pair.primary.start()
             bench.other = await asyncpg.connect(pair.standby.dsn("test"))
             await bench.restart()
-            assert isinstance(
-                await insist(bench.prepare, gid := bench.gid(), op="pay", account="bob", amount=1), Prepared
-            )
-            assert await insist(bench.commit, gid) == acked(gid)
-            assert await bench.balance("bob") == 99
-            assert caplog.text.count("is not used: it is a former primary") == 1
+            assert "did not answer; if a standby there has been promoted" in caplog.text
             assert "the DSN names several hosts, but synchronous_standby_names is empty" in caplog.text
 
+            await pair.primary.start()
+            with pytest.raises(Misconfigured, match=r"\(timeline [12]\) and .* have diverged"):
+                await PostgresManager(old_first, Operations()).open()
             report = Report()
             judge(await look("db", old_first), report, cluster=None, known={}, limit_s=60)
-            assert {"former_primary", "votes_not_replicated"} <= {each.code for each in report.findings}
+            assert {"several_primaries", "votes_not_replicated"} <= {each.code for each in report.findings}
 
             await pair.standby.kill()
             for _ in range(3):
                 with pytest.raises(Unavailable):
                     await bench.prepare(bench.gid(), op="pay", account="bob", amount=1)
+            assert caplog.text.count("is not used, because it is a former primary") == 1
             await pair.standby.start()
             bench.other = await asyncpg.connect(pair.standby.dsn("test"))
+            assert isinstance(
+                await insist(bench.prepare, gid := bench.gid(), op="pay", account="bob", amount=1), Prepared
+            )
+            assert await insist(bench.commit, gid) == acked(gid)
+            assert await bench.balance("bob") == 99
     finally:
         await pair.stop()
 
