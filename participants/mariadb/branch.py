@@ -63,7 +63,7 @@ class MariaDbBranch(Publishes):
         self.gid, self.branch = gid, branch
         self.flavor = runs.flavor
         """The kind of server that the branch runs on."""
-        self._ids = InsertIds(BranchId(gid, branch))
+        self._ids = InsertIds()
         self.failure: BaseException | None = None
         self.only_reads = True
         """True while only plain SELECTs have run. A function called by a SELECT may still have written."""

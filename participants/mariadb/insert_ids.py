@@ -1,15 +1,15 @@
 """Tracks the AUTO_INCREMENT values that a branch's statements generate.
 
-`last_id` keeps its value until another one is generated, like SQL's LAST_INSERT_ID(), so that an operation can use a
-parent's ID for many child rows. The drivers' `lastrowid` is 0 after an ignored insert, and the usual get-or-create code
-depends on that. With a stale ID, that code would write to somebody else's row.
+`last_id` keeps its value until another one is generated, like SQL's LAST_INSERT_ID(), and programs rely on that to use
+a parent's ID for many child rows. The drivers' `lastrowid` is 0 after an ignored insert, and the usual get-or-create
+code depends on that. With `last_id`, that code writes to somebody else's row. The statements alone cannot tell the two
+kinds of program apart, so the suspicious pattern is only logged.
 """
 
 import logging
 import re
+from functools import lru_cache
 from typing import Final
-
-from ..manager import BranchId
 
 _log = logging.getLogger(__name__)
 
@@ -17,6 +17,7 @@ _TARGET: Final = re.compile(
     r"(?:INSERT|REPLACE)\s+(?:(?:LOW_PRIORITY|HIGH_PRIORITY|DELAYED|IGNORE|INTO)\s+)*((?:`[^`]+`|[\w$.])+)",
     re.IGNORECASE,
 )
+_SKIPS_DUPLICATES: Final = re.compile(r"\bIGNORE\b|\bON\s+DUPLICATE\s+KEY\b", re.IGNORECASE)
 
 
 class InsertIds:
@@ -25,48 +26,50 @@ class InsertIds:
     lastrowid: what the driver reported for the latest INSERT or REPLACE.
     """
 
-    __slots__ = ("_generating", "_key", "_last", "_unchanged", "lastrowid")
+    __slots__ = ("_generating", "_last", "_skipped", "lastrowid")
 
-    def __init__(self, key: BranchId) -> None:
-        self._key = key
+    def __init__(self) -> None:
         self._last = self.lastrowid = 0
         self._generating: set[str] = set()
-        """The statements that have generated IDs. They are parsed only after an ignored insert."""
-        self._unchanged: str | None = None
-        """The table of the latest INSERT, if it inserted nothing and `_last` may be mistaken for its ID."""
+        """The statements that have generated IDs. They are parsed only after a skipped duplicate."""
+        self._skipped: str | None = None
+        """The latest INSERT, if it skipped a duplicate, so that `_last` may be mistaken for that row's ID."""
 
     def note(self, sql: str, *, inserts: bool, changed: int, generated: int) -> None:
         """Records the outcome of a statement."""
-        if inserts:
-            self.lastrowid, self._unchanged = generated, None
+        self._last = generated or self._last
+        if not inserts:
+            return
+        self.lastrowid = generated
         if generated:
-            self._last = generated
-            if inserts:
-                self._generating.add(sql)
-        elif inserts and not changed and self._last:
-            table = _table_of(sql)
-            if table in map(_table_of, self._generating):
-                self._last = 0  # the table has IDs of its own, so the old value cannot be meant as a parent's
-            else:
-                self._unchanged = table
+            self._generating.add(sql)
+        is_stale = self._last and not generated and not changed and _SKIPS_DUPLICATES.search(sql)
+        self._skipped = sql if is_stale else None
 
     @property
     def last(self) -> int:
-        """The most recently generated ID. Logs a warning if the operation may take it for another row's."""
-        if self._unchanged is not None:
-            _log.warning(
-                "branch %s of %s read last_id after an INSERT into %s that inserted no row, and got the ID from an "
-                "earlier INSERT. To find out whether a row was inserted, use branch.lastrowid, which is 0 in this case",
-                self._key.branch,
-                self._key.gid,
-                self._unchanged,
-            )
-            self._unchanged = None
+        """The most recently generated ID. Reading it is logged if the operation may take it for another row's."""
+        if self._skipped is not None:
+            table, self._skipped = _table_of(self._skipped), None
+            _report(table, has_own_ids=table in map(_table_of, self._generating))
         return self._last
 
     @last.setter
     def last(self, value: int) -> None:
-        self._last, self._unchanged = value, None
+        self._last, self._skipped = value, None
+
+
+@lru_cache(maxsize=1000)
+def _report(table: str, *, has_own_ids: bool) -> None:
+    """Logs once for each table. Without IDs of its own, the table probably holds children of the earlier row."""
+    _log.log(
+        logging.ERROR if has_own_ids else logging.WARNING,
+        "%san operation read branch.last_id after an INSERT into %s had skipped a duplicate, and got the ID from an "
+        "earlier INSERT. If it expected 0 or the duplicate's ID, it may have changed the wrong row: use "
+        "branch.lastrowid, which is 0 in this case. If it wanted the earlier ID, save that ID in a variable first",
+        "ALARM: " if has_own_ids else "",
+        table,
+    )
 
 
 def _table_of(sql: str) -> str:

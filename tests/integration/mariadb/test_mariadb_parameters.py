@@ -8,6 +8,7 @@ import pytest
 from sqlalchemy import column, inspect, table, text, update
 
 from outlast import Operations
+from outlast.participants.mariadb import insert_ids
 from outlast.testing import trial
 from tests.support.mysql_drivers import connect, rows
 
@@ -68,7 +69,8 @@ def test_a_session_reads_the_rows_of_a_procedure_and_counts_an_unchanged_upsert(
     assert observed(dsn, observe) == (1, [{"sku": 1, "count": 5}])
 
 
-def test_an_ignored_insert_does_not_report_the_id_of_another_row(dsn, root, caplog):
+def test_lastrowid_is_0_after_an_ignored_insert_and_a_stale_last_id_is_reported(dsn, root, caplog):
+    insert_ids._report.cache_clear()
     rows(root, "CREATE TABLE customer(id int AUTO_INCREMENT PRIMARY KEY, email varchar(20) UNIQUE)")
     rows(root, "CREATE TABLE tag(customer int, name varchar(20), PRIMARY KEY(customer, name))")
     rows(root, "INSERT INTO customer VALUES (1, 'old')")
@@ -82,10 +84,11 @@ def test_an_ignored_insert_does_not_report_the_id_of_another_row(dsn, root, capl
             "INSERT IGNORE customer(email) VALUES ('old')",
         ):
             branch.execute(statement)
-            seen.append((branch.lastrowid, branch.last_id, caplog.text.count("that inserted no row")))
+            seen.append((branch.lastrowid, branch.last_id, caplog.text.count("had skipped a duplicate")))
         return seen
 
-    assert observed(dsn, observe) == [(7, 7, 0), (0, 7, 0), (0, 7, 1), (0, 0, 1)]
+    assert observed(dsn, observe) == [(7, 7, 0), (0, 7, 0), (0, 7, 1), (0, 7, 2)]
+    assert caplog.text.count("ALARM") == 1
 
 
 @pytest.mark.parametrize("scheme", ["mysql+pymysql", "mysql", "mariadb"])
