@@ -41,6 +41,7 @@ _SETTINGS: Final = (
     *("innodb_flush_log_at_trx_commit", "log_bin", "sync_binlog", "innodb_doublewrite", "read_only"),
     *("wsrep_on", "legacy_xa_rollback_at_disconnect", "binlog_storage_engine", "version"),
     *("xa_detach_on_prepare", "group_replication_group_name"),
+    *("rpl_semi_sync_master_enabled", "rpl_semi_sync_source_enabled"),
 )
 _TRANSACTIONS_SQL: Final = """
 SELECT trx_id, trx_mysql_thread_id, UNIX_TIMESTAMP() - UNIX_TIMESTAMP(trx_started), trx_rows_locked,
@@ -56,6 +57,9 @@ SELECT id, time, LEFT(info, 200) FROM information_schema.PROCESSLIST WHERE state
 """
 _REPLICAS_SQL: Final = """
 SELECT COUNT(*), COALESCE(MAX(time), 0) FROM information_schema.PROCESSLIST WHERE state LIKE 'Waiting for semi-sync%'
+"""
+_FOLLOWERS_SQL: Final = """
+SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE command LIKE 'Binlog Dump%'
 """
 _STEPS_SQL: Final = """
 SELECT 1 FROM information_schema.TABLES WHERE table_schema = DATABASE() AND table_name = 'outlast_step'
@@ -91,6 +95,7 @@ class MariaDbFacts:
     locks_hidden: the user may not read the tables of locks.
     metadata: the connections that wait for a metadata lock, whose holder the server does not report.
     unreplicated: the number of commits that wait for a replica, and the longest wait.
+    replicas: the number of connections that receive the binary log.
     formats: the format IDs of the names in `prepared`.
     steps_kept: by cluster, the number of step records unchanged for an hour, in the DSN's database.
     """
@@ -107,6 +112,7 @@ class MariaDbFacts:
     locks_hidden: bool = False
     metadata: Sequence[tuple[int, float, str]] = ()
     unreplicated: tuple[int, float] = (0, 0.0)
+    replicas: int = 0
     steps_kept: Mapping[str, int] = field(default_factory=dict)
     trouble: str | None = None
     now: float = field(default_factory=time.time)
@@ -176,6 +182,7 @@ async def look(where: str, dsn: str) -> MariaDbFacts:
         facts.prepared = [*facts.formats]
         ((commits, age_s),) = await session.rows(_REPLICAS_SQL + flavor.quietly)
         facts.unreplicated = int(commits), float(age_s)
+        facts.replicas = int((await session.rows(_FOLLOWERS_SQL + flavor.quietly))[0][0])
         if await session.rows(_STEPS_SQL):  # the table is visible only with a privilege on it
             facts.steps_kept = {str(cluster): int(kept) for cluster, kept in await session.rows(_KEPT_SQL)}
     except (asyncmy.errors.MySQLError, *LOST) as error:
@@ -408,6 +415,13 @@ def _settings(facts: MariaDbFacts) -> Iterable[Finding]:
             "use a single server, or semi-synchronous replication",
         )
     source = facts.flavor.semi_sync_source
+    if facts.replicas and not any(name.startswith("rpl_semi_sync") and value == "ON" for name, value in shown.items()):
+        yield about(
+            Severity.INFO,  # the replica may only serve reads, or be a change data capture tool
+            "votes_not_replicated",
+            "replication is asynchronous: a failover to a replica can lose prepared and committed branches",
+            f"if a replica may take over, turn on {source}_enabled (`outlast help MARIADB`)",
+        )
     yield from standby_away(
         facts.where,
         facts.unreplicated,

@@ -90,8 +90,18 @@ class Connections:
         except (asyncmy.errors.MySQLError, *LOST) as error:
             session.close()
             raise unavailable("could not set up a connection", error) from error
+        self._leave_other_servers(session.server)
         self._sessions.add(session)
         return session
+
+    def _leave_other_servers(self, server: str) -> None:
+        """Closes the connections that still lead to the old primary, once the address leads to a new one."""
+        if stale := [each for each in self._sessions if each.server != server and not each.closed]:
+            _log.warning(
+                "the DSN now leads to another server process; closing %d connections to the previous one", len(stale)
+            )
+            for each in stale:
+                each.close()
 
     @asynccontextmanager
     async def borrow(self, what: str, rank: Rank, within_s: float | None = None) -> AsyncIterator[Session]:
@@ -131,22 +141,27 @@ class Connections:
         async with self.borrow(f"could not check for {name}", Rank.LISTING) as session:
             return await has_table(session, name)
 
-    async def end(self, number: int) -> None:
+    async def end(self, session: Session) -> None:
         """Kills an abandoned connection, so that it does not hold locks until the server notices that it is gone."""
         try:
-            await self.kill(number)
+            await self.kill(session.id, on=session.server)
         except Unavailable as error:
-            _log.info("could not kill connection %d: %s", number, error)
+            _log.info("could not kill connection %d: %s", session.id, error)
 
-    async def kill(self, number: int, within_s: float | None = None) -> None:
-        """Kills a connection, possibly another user's. Raises `Unavailable`. For `within_s`, see `borrow`."""
+    async def kill(self, number: int, within_s: float | None = None, *, on: str | None = None) -> None:
+        """Kills a connection, possibly another user's. Raises `Unavailable`. For `within_s`, see `borrow`.
+
+        on: the connection's server, for an ID that is not fresh from a query. After a restart or a failover, the same
+            ID belongs to somebody else.
+        """
         what = (
             f"could not kill connection {number} (the participant's user needs {self.flavor.kill_privilege} to kill "
             "other users' connections)"
         )
         async with self.borrow(what, Rank.ROLL_BACK, within_s) as session:
             try:
-                await session.run(f"KILL {number}")
+                if on in (None, session.server):
+                    await session.run(f"KILL {number}")
             except asyncmy.errors.MySQLError as error:
                 if code_of(error) != NO_SUCH_THREAD:
                     raise

@@ -55,7 +55,9 @@ async def connect(address: Address, settings: PreparedSettings, *, first: bool =
         connection.close()
         if isinstance(error, Misconfigured) and not first:
             raise unreachable(str(error)) from error  # the server passed this check at startup
-        if isinstance(error, OSError | EOFError | asyncmy.errors.MySQLError):
+        # The driver raises a RuntimeError if the other end closes the connection before it has set its options.
+        was_closed = isinstance(error, RuntimeError) and "does not expose socket" in str(error)
+        if was_closed or isinstance(error, OSError | EOFError | asyncmy.errors.MySQLError):
             raise _not_connected(connection, address, settings, error, first=first) from error
         raise
 

@@ -112,7 +112,7 @@ class _Plain:
         limit = f"SET SESSION {session.flavor.idle_timeout} = {math.ceil(self._settings.work_within_s) + 1}"
         began_s = monotonic()
         try:
-            changed = await session.script(limit, "START TRANSACTION", "SAVEPOINT outlast", *filter(None, [self._take]))
+            changed = await session.begin(limit, "START TRANSACTION", "SAVEPOINT outlast", *filter(None, [self._take]))
         except asyncmy.errors.MySQLError as error:
             if code_of(error) == CHANGED:
                 raise KeyTaken from error

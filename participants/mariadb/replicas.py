@@ -107,7 +107,7 @@ class Replicas:
             try:
                 await session.script("START TRANSACTION", insert, delete, "COMMIT", within_s=_PATIENCE_S)
             except TimeoutError:
-                await self._connections.kill(session.id, self._within_s)
+                await self._connections.kill(session.id, self._within_s, on=session.server)
                 raise
             finally:
                 self._committing = None

@@ -178,7 +178,7 @@ class Runner:
         finally:
             self._connections.workers.release(session)
         if session.closed:
-            await self._connections.end(session.id)
+            await self._connections.end(session)
 
     async def _roll_back(self, session: Session, transaction: Transaction, key: BranchId) -> None:
         """Rolls back the transaction, and closes the connection if the rollback is uncertain."""

@@ -106,6 +106,24 @@ class Session:
             self._failed(error)
             raise
 
+    async def begin(self, *statements: str) -> int:
+        """Like `script`, for the statements that begin new work. Raises `Unavailable` if the server is read-only.
+
+        The server would reject the work's writes itself, unless the user has a privilege such as CONNECTION_ADMIN.
+        """
+        try:
+            with TimeLimit(self._timeout_s):
+                cursor = self._connection.cursor()
+                await cursor.execute("; ".join((f"SELECT {READ_ONLY}", *statements)))
+                (read_only,) = await cursor.fetchone()
+                while await cursor.nextset():
+                    pass
+        except BaseException as error:
+            self._failed(error)
+            raise
+        await self.settled(read_only)
+        return int(cursor.rowcount)
+
     async def last_rows(self, *statements: str, parameters: Parameters = ()) -> Sequence[tuple[Any, ...]]:
         """Runs Outlast's own statements in one round trip, and returns the rows of the last query among them."""
         try:

@@ -124,7 +124,7 @@ class Xa:
     async def begin(self, session: Session) -> None:
         """Begins the transaction, and records that the connection holds it."""
         xid = session.holds = self.xid_on(session)
-        await session.script(f"XA START {xid.sql}")
+        await session.begin(f"XA START {xid.sql}")
 
     async def roll_back(self, session: Session) -> None:
         """Rolls back the transaction, whatever its state."""

@@ -5,7 +5,8 @@ import contextlib
 
 import pytest
 
-from outlast.cluster.doctor.mariadb import look
+from outlast.cluster.doctor.findings import Report
+from outlast.cluster.doctor.mariadb import judge, look
 from outlast.cluster.local.ports import free_ports
 from outlast.coordinator.protocol.messages import Acked, Done, Pending, Prepared, Refused
 from outlast.participants.manager import Unavailable
@@ -304,3 +305,34 @@ async def test_checker_catches_a_participant_that_trusts_the_replaced_server(cap
     monkeypatch.setattr("outlast.participants.mariadb.session.Session.settled", at_once)
     with pytest.raises(AssertionError, match="was it ended by hand"):
         await the_participant_leaves_a_replaced_server(caplog, "mariadb")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_privileged_participant_does_no_work_on_the_old_primary_and_kills_nobody_on_the_new(kind):
+    async with pair_with_bench(kind) as (pair, bench):
+        address = pair.source.folder / "address"
+        address.symlink_to(pair.source.socket)
+        bench.socket, bench.user = address, "root"
+        await bench.restart()
+        assert await insist(bench.commit, gid := await prepared(bench)) == acked(gid)
+        connections = bench.manager.database.connections
+        old = await connections.connect()
+        await pair.source.single(f"SET GLOBAL {pair.variables}_enabled = OFF; SET GLOBAL read_only = ON")
+        report = Report()
+        judge(await look("db", pair.source.dsn("test")), report, cluster=None, known={}, limit_s=60)
+        assert "votes_not_replicated" in [each.code for each in report.findings]
+        with pytest.raises(Unavailable, match="read-only"):
+            await bench.prepare(bench.gid())
+
+        await pair.promote()
+        address.unlink()
+        address.symlink_to(pair.replica.socket)
+        assert isinstance(await insist(do, bench, bench.gid()), Done)
+        assert old.closed
+        assert await bench.balance("ann") == 90, "the old primary has only the first payment"
+
+        stranger = await connections.connect()
+        old.id = stranger.id
+        await connections.end(old)
+        assert await stranger.rows("SELECT 1") == ((1,),)
+        await stranger.quit()
