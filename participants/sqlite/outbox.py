@@ -22,6 +22,9 @@ from .schema import OUTBOX
 _NOW: Final = "((julianday('now') - 2440587.5) * 86400.0)"
 """The current Unix time, by the clock that also sets `due`. SQLite has a shorter expression only since 3.42."""
 
+_SMALLER_UNIT: Final = " OR ".join(f"due BETWEEN 1.5e{digits} AND 5e{digits}" for digits in (12, 15, 18))
+"""Matches the years 2017 to 2128 in milliseconds, microseconds and nanoseconds. Other huge values may mean "never"."""
+
 SCHEMA: Final = f"""
 CREATE TABLE IF NOT EXISTS {OUTBOX}(
   n INTEGER,
@@ -42,7 +45,8 @@ CREATE TABLE IF NOT EXISTS {OUTBOX}(
     AND CASE WHEN json_valid(data) THEN json_type(data) = 'object' ELSE 0 END),
   CONSTRAINT "data has at most {DATA_LIMIT_BYTES} bytes" CHECK (length(CAST(data AS BLOB)) <= {DATA_LIMIT_BYTES}),
   CONSTRAINT "data has no {MARK} in it" CHECK (instr(data, '"{MARK}"') = 0),
-  CONSTRAINT "at and due are seconds since 1970" CHECK (typeof(at) = 'real' AND typeof(due) = 'real')
+  CONSTRAINT "at and due are seconds since 1970" CHECK (typeof(at) = 'real' AND typeof(due) = 'real'),
+  CONSTRAINT "due is in seconds, not in milliseconds or a smaller unit" CHECK (NOT ({_SMALLER_UNIT}))
 );
 CREATE INDEX IF NOT EXISTS {OUTBOX}_n ON {OUTBOX}(n);
 CREATE INDEX IF NOT EXISTS {OUTBOX}_due ON {OUTBOX}(topic, due);

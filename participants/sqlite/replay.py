@@ -95,6 +95,11 @@ def replay(db: apsw.Connection, redos: Sequence[bytes]) -> str | None:
     return why
 
 
+def inserts_into(redo: bytes, table: str) -> bool:
+    """Whether the changes add a row to `table`."""
+    return any(change.old is None and change.name.lower() == table.lower() for change in apsw.Changeset.iter(redo))
+
+
 def _joined(redos: Sequence[bytes]) -> bytes:
     with _builder() as builder:
         for redo in redos:

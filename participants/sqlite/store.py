@@ -52,7 +52,7 @@ from ..rules.step import Sagas
 from . import outbox
 from .holders import Holders
 from .locks import Locks
-from .replay import replay, replaying, respelled
+from .replay import inserts_into, replay, replaying, respelled
 from .schema import (
     IN_ANY_ORDER,
     OWN_PREFIX,
@@ -455,7 +455,7 @@ class Store:
             )
         return set(failed)
 
-    def _moved_columns(self, key: BranchId, holder: int) -> str | None:
+    def _moved_columns(self, key: BranchId, holder: int, redo: bytes) -> str | None:
         """Describes the migration that would send a branch's values to the wrong columns, if there has been one."""
         for table, before in self._locks.prepared_columns(holder).items():
             columns = [str(name) for (name,) in self._db.execute("SELECT name FROM pragma_table_info(?)", (table,))]
@@ -472,7 +472,7 @@ class Store:
                     key.branch,
                     key.gid,
                 )
-            elif added := columns[len(before) :]:
+            elif (added := columns[len(before) :]) and inserts_into(redo, table):
                 _log.warning(
                     "table %s has gained the columns %s since branch %s of %s was prepared. If the migration filled "
                     "them in, it has missed the rows that this branch inserts, which get the columns' defaults",
@@ -484,7 +484,7 @@ class Store:
         return None
 
     def _replay_alone(self, key: BranchId, holder: int, redo: bytes) -> str | None:
-        if (why := self._moved_columns(key, holder)) is not None:
+        if (why := self._moved_columns(key, holder, redo)) is not None:
             return why
         why = replay(self._db, [redo])
         if why is not None and self._db.in_transaction:

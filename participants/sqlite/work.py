@@ -52,8 +52,10 @@ _NOT_SQL_S: Final = 0.1
 """A longer pause between two deadline checks is taken for a blocking call, which does not count as time for SQL."""
 
 _SETS_SEQUENCE: Final = re.compile(
-    r"""(?:UPDATE|INTO|DELETE\s+FROM)\s+(?:main\.)?["`\[]?sqlite_sequence\b""", re.IGNORECASE
+    r"\b(?:UPDATE(?:\s+OR\s+\w+)?|INTO|DELETE\s+FROM)\W+(?:main\W+)?sqlite_sequence\b", re.IGNORECASE
 )
+_NOT_CODE: Final = re.compile(r"'[^']*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
+"""Comments and string literals."""
 
 _AGAIN_WITHIN_S: Final = 0.1
 """The time limit for a statement that is run again only to identify the lock that blocked it."""
@@ -217,7 +219,7 @@ class SqliteBranch:
             if self.blocked is None and (table := _locked_table(error)) is not None:
                 self.blocked = Blocked(table, statement=self.statement)
             raise
-        if "sqlite_sequence" in sql.lower() and _SETS_SEQUENCE.search(sql) and self._db.changes():
+        if "sqlite_sequence" in sql.lower() and _SETS_SEQUENCE.search(_NOT_CODE.sub(" ", sql)) and self._db.changes():
             self.has_set_sequence = True
         if self.blocked is not None and self.blocked.statement[0] == sql:
             # An operation may try another row instead, such as the next free seat. That looks the same as a loop that

@@ -47,6 +47,9 @@ async def test_a_null_timestamp_in_the_outbox_means_now(bench, application):
     assert len(await bench.manager.outbox.published(["placed"], 10)) == 2
     with pytest.raises(sqlite3.IntegrityError, match="at and due are seconds since 1970"):
         application.execute(insert, (None, "2026-12-24 12:00:00"))
+    for per_second in (10**3, 10**6, 10**9):
+        with pytest.raises(sqlite3.IntegrityError, match="due is in seconds, not in milliseconds"):
+            application.execute(insert, (None, int(time.time() * per_second)))
 
 
 @pytest.mark.parametrize(

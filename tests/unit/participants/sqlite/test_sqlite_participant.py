@@ -814,17 +814,21 @@ async def test_rebuilding_a_table_with_locked_rows_raises_an_alarm(bench, caplog
 
 async def test_a_commit_warns_that_a_backfill_has_missed_its_rows(bench, caplog):
     vote = await prepare_payment(bench)
+    bench.other.execute("ALTER TABLE account ADD COLUMN nickname")
     bench.other.execute("ALTER TABLE payment ADD COLUMN euros; UPDATE payment SET euros = cents / 100")
     assert isinstance(await bench.commit(vote.gid), Acked)
     assert "table payment has gained the columns euros since" in caplog.text
+    assert "table account has gained" not in caplog.text, "the branch only updates that table"
     assert "ALARM" not in caplog.text
 
 
 async def test_two_phase_commit_refuses_a_change_to_a_sequence_instead_of_dropping_it(bench):
     bench.other.execute("CREATE TABLE invoice(id INTEGER PRIMARY KEY AUTOINCREMENT); INSERT INTO invoice VALUES (1)")
     jump = "UPDATE sqlite_sequence SET seq = 1000"
-    assert (await bench.prepare(jump)).reason.startswith("not_allowed: a two-phase commit cannot record changes")
-    vote = await bench.prepare("INSERT INTO invoice SELECT seq + 1 FROM sqlite_sequence", f"{jump} WHERE name = 'no'")
+    for statement in (jump, 'UPDATE OR REPLACE "main"."sqlite_sequence" SET seq = 9', "DELETE FROM sqlite_sequence"):
+        assert (await bench.prepare(statement)).reason.startswith("not_allowed: a two-phase commit cannot record")
+    insert = "INSERT INTO invoice SELECT seq + 1 FROM sqlite_sequence -- no need to update sqlite_sequence"
+    vote = await bench.prepare(insert, f"{jump} WHERE name = 'no'")
     assert isinstance(await bench.commit(vote.gid), Acked)
     assert isinstance(await bench.do(op="sql", statements=[jump]), Done)
     assert bench.rows("SELECT seq FROM sqlite_sequence WHERE name = 'invoice'") == [(1000,)]
