@@ -344,7 +344,8 @@ def _refusal_from_wire(message: Request, body: dict[str, Any]) -> Refused:
 
 def _step_from_wire(message: Do | Halt, body: dict[str, Any]) -> Answer:
     gid, branch, state = message.gid, message.branch, body.get("state")
-    if state == "done" and isinstance(lost := body.get("result_lost"), str):
+    # Some languages send every field of a struct, so an empty string means that nothing was lost.
+    if state == "done" and isinstance(lost := body.get("result_lost"), str) and lost.strip():
         return Done(gid=gid, branch=branch, fault=_text(lost))
     if state == "done":
         return Done(gid=gid, branch=branch, result=_result_from_wire(body))

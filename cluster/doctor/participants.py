@@ -83,8 +83,11 @@ async def _look(caller: Caller, name: str, url: str, cluster: str | None) -> Par
         facts.trouble, facts.silent = str(error), not isinstance(error, Unverified)
         return facts
     body = answer.body
-    if answer.status != 200 or not isinstance(body, dict) or not isinstance(body.get("branches"), list):
+    if answer.status != 200:
         facts.trouble, facts.cause = answer.trouble, cause_in(body)
+        return facts
+    if not isinstance(body, dict) or not isinstance(body.get("branches"), list):
+        facts.trouble = "the response to GET /branches has status 200, but no array named `branches`"
         return facts
     rows, total = body["branches"], body.get("total", len(body["branches"]))
     if not all(fits(row, _ROW) for row in rows) or (total := whole(total)) is None:

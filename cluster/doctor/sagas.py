@@ -78,6 +78,8 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
             f"{stop_and_check} whether the step is done. If it is not, perform it manually. In either case, then run: "
             f"{resolve} --commit --note '...'"
         )
+    if by_hand.startswith(stop_and_check):
+        by_hand += f"; afterwards, start {participant} again"
     if [row["branch"] for row in txn["branches"]] == [branch, DELIVERED]:
         give_up = (
             "give up the subscriber's stuck events on this topic: "

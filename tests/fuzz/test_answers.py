@@ -32,6 +32,7 @@ from outlast.coordinator.protocol.messages import (
     Acked,
     Commit,
     Contradicted,
+    Do,
     Prepare,
     Prepared,
     ReadOnly,
@@ -531,3 +532,10 @@ def test_checker_catches_commands_that_trust_any_response(monkeypatch: pytest.Mo
 
     with pytest.raises((KeyError, TypeError, AttributeError, ValueError)):
         hunt()
+
+
+@pytest.mark.parametrize(("lost", "result"), [("", b"7"), (None, b"7"), ("too large", None)])
+def test_only_a_reason_in_result_lost_discards_the_result(lost, result):
+    step = Do(gid="test-1-1", branch="a", payload=b"{}")
+    done = answer_from_wire(step, 200, {"state": "done", "result": 7, "result_lost": lost})
+    assert (done.result, done.fault) == (result, lost or None)

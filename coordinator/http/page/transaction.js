@@ -165,7 +165,8 @@ function instructions(txn) {
     commit: "Then check in its data whether the step is done. If it is not, perform it manually.",
   }[txn.decision] ?? "Then check in its data whether the step is done. Your answer decides the saga.";
   return ["This changes no database, and Outlast will send no further messages for this step.",
-    `First stop the participant, so that it cannot do the same work as you. ${check}`];
+    `First stop the participant, so that it cannot do the same work as you. ${check}`,
+    "Start the participant again after you have recorded the outcome."];
 }
 
 function resolve(txn, branch) {
