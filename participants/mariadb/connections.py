@@ -90,16 +90,14 @@ class Connections:
         except (asyncmy.errors.MySQLError, *LOST) as error:
             session.close()
             raise unavailable("could not set up a connection", error) from error
-        self._leave_other_servers(session.server)
+        self._leave_other_servers(session)
         self._sessions.add(session)
         return session
 
-    def _leave_other_servers(self, server: str) -> None:
+    def _leave_other_servers(self, newest: Session) -> None:
         """Closes the connections that still lead to the old primary, once the address leads to a new one."""
-        if stale := [each for each in self._sessions if each.server != server and not each.closed]:
-            _log.warning(
-                "the DSN now leads to another server process; closing %d connections to the previous one", len(stale)
-            )
+        if stale := [each for each in self._sessions if each.host != newest.host and not each.closed]:
+            _log.warning("the DSN now leads to another server; closing %d connections to the previous one", len(stale))
             for each in stale:
                 each.close()
 

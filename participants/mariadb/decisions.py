@@ -34,7 +34,7 @@ from .errors import (
 )
 from .kept_connections import KeptConnection, KeptConnections
 from .names import Xid
-from .owners import Owners
+from .owners import Owners, has_unprepared_transaction
 from .session import Session
 
 GRACE_S: Final = 1.0
@@ -184,7 +184,7 @@ class Decisions:
         began_s = time.monotonic()
         told = False
         while held.owner in await self._owners.now():
-            if self._connections.is_another(held.owner, held.xid):
+            if self._connections.is_another(held.owner, held.xid) or await self._is_stranger(held.owner, rank):
                 return
             waited_s = time.monotonic() - began_s
             if waited_s > _GONE_WITHIN_S:
@@ -192,6 +192,11 @@ class Decisions:
             if not told and await self._may_end(held.owner, rank, patient=waited_s < GRACE_S):
                 await self._connections.kill(held.owner)
                 told = True
+
+    async def _is_stranger(self, owner: int, rank: Rank) -> bool:
+        """Whether the owner's ID belongs to somebody else by now, as it can after a restart or a failover."""
+        async with self._connections.borrow("could not identify the owner of a branch", rank) as session:
+            return await has_unprepared_transaction(session, owner)
 
     async def _may_end(self, owner: int, rank: Rank, *, patient: bool) -> bool:
         """Returns whether `owner` may be killed: it is a participant's, or an application is overdue to close it."""

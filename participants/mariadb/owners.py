@@ -13,6 +13,7 @@ stale for each other, so a named lock lets only one of them read at a time.
 """
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
@@ -30,6 +31,20 @@ _WAITERS: Final = 100_000
 """The batch size: large enough that one read serves all waiting callers."""
 LOCK_NAME: Final = "outlast_owners"
 _LOCK: Final = f"SELECT GET_LOCK('{LOCK_NAME}', 3)"
+_UNPREPARED: Final = re.compile(
+    r"^---TRANSACTION \S+, ACTIVE \d+ sec.*\n(?:(?!---|\.\.\.|\w+ thread id ).*\n){0,3}\w+ thread id (\d+),",
+    re.MULTILINE,
+)
+"""Extracts connection IDs from the monitor's output. A prepared transaction is `ACTIVE (PREPARED)` there."""
+
+
+async def has_unprepared_transaction(session: Session, number: int) -> bool:
+    """Whether InnoDB's monitor shows a transaction on connection `number` that is open, but not prepared.
+
+    Such a connection owns no prepared branch. False proves nothing, because the monitor may omit transactions.
+    """
+    ((_, _, monitor),) = await session.rows("SHOW ENGINE INNODB STATUS")
+    return any(int(found) == number for found in _UNPREPARED.findall(str(monitor)))
 
 
 class Owners:

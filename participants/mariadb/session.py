@@ -63,6 +63,12 @@ class Session:
         """Called when a statement is abandoned because the server has not answered in time."""
 
     @property
+    def host(self) -> tuple[str, int]:
+        """Like `server`, but unchanged by restarts and by use of UUID_SHORT(), whose top byte is the server ID."""
+        place, _, number = self.server.rpartition(" ")
+        return place, int(number) >> 32
+
+    @property
     def closed(self) -> bool:
         """Whether the connection is known to be unusable, also if the server closed it. Makes no round trip."""
         return not self._connection.connected or bool(self._connection._stream_broken)  # noqa: SLF001  # as its own pool

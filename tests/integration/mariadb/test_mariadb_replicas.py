@@ -12,6 +12,7 @@ from outlast.coordinator.protocol.messages import Acked, Done, Pending, Prepared
 from outlast.participants.manager import Unavailable
 from outlast.participants.mariadb import MariaDbSettings
 from outlast.participants.mariadb.flavor import flavor_of
+from outlast.participants.mariadb.names import read_name, xid_in
 from tests.support.mariadb import KINDS, new_server
 from tests.support.mariadb_bench import ACCOUNTS, MariaDbBench, documented_user, insist
 from tests.support.prepared_contract import acked
@@ -317,6 +318,9 @@ async def test_a_privileged_participant_does_no_work_on_the_old_primary_and_kill
         assert await insist(bench.commit, gid := await prepared(bench)) == acked(gid)
         connections = bench.manager.database.connections
         old = await connections.connect()
+        await pair.source.single("DO BENCHMARK(1 << 24, UUID_SHORT())")
+        await (await connections.connect()).quit()
+        assert not old.closed, "an application's use of UUID_SHORT() is no failover"
         await pair.source.single(f"SET GLOBAL {pair.variables}_enabled = OFF; SET GLOBAL read_only = ON")
         report = Report()
         judge(await look("db", pair.source.dsn("test")), report, cluster=None, known={}, limit_s=60)
@@ -336,3 +340,27 @@ async def test_a_privileged_participant_does_no_work_on_the_old_primary_and_kill
         await connections.end(old)
         assert await stranger.rows("SELECT 1") == ((1,),)
         await stranger.quit()
+
+
+async def test_a_connection_that_has_inherited_the_id_of_a_branch_is_not_killed():
+    async with pair_with_bench("mariadb") as (pair, bench):
+        await pair.source.single(f"SET GLOBAL {pair.variables}_enabled = OFF")
+        bench.user = "root"
+        for _ in range(40):  # raise the IDs, so that the restarted server has yet to hand out the branch's
+            await (await bench.connect()).close()
+        await bench.restart()
+        gid = await prepared(bench)
+        owner = read_name(xid_in((await bench.other.run("XA RECOVER"))[0])).owner
+        await bench.stop()
+        await pair.source.kill()
+        await pair.source.start()
+        bench.other = await bench.connect()
+        while (await bench.other.run("SELECT CONNECTION_ID()"))[0][0] < owner:
+            await bench.other.close()
+            bench.other = await bench.connect()
+        assert (await bench.other.run("SELECT CONNECTION_ID()"))[0][0] == owner
+        await bench.sql("START TRANSACTION", "INSERT INTO account VALUES ('zed', 1)")
+        await bench.start()
+        assert await insist(bench.commit, gid) == acked(gid)
+        await bench.sql("COMMIT")
+        assert (await bench.balance("zed"), await bench.balance("ann")) == (1, 90)
