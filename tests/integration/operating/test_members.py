@@ -59,7 +59,11 @@ async def kills(world: ShopWorld, killed: list[str]) -> None:
         await world.told(world.rng.randrange(1, 40))
         leader = await cluster.wait_for_leader(within_s=PATIENCE_S)
         node = world.rng.choice((leader.node, world.rng.choice(cluster.nodes)))
-        killed += [node] * await cluster.kill(node)
+        kill = asyncio.create_task(cluster.kill(node))
+        try:
+            killed += [node] * await asyncio.shield(kill)
+        finally:
+            await kill  # even if this task is cancelled, or the test would take a dying node for a running one
         with contextlib.suppress(ProcessTrouble):  # the command has been faster
             await cluster.start_node(node, accepted=False)
 
