@@ -24,7 +24,7 @@ class Credentials:
     tokens: the cluster's own tokens. All are accepted, and the first one is sent and signs links.
     callers: the contents of `callers_file`, or None without that setting.
     accepts_certificates: whether callers can authenticate with a client certificate.
-    certificates_rejected: whether the latest reload of the node's TLS files failed. Whoever reloads them sets it.
+    certificates_rejected: whether the latest reload of the node's TLS files failed. The SIGHUP handler sets it.
     """
 
     tokens: Sequence[str]
