@@ -9,9 +9,10 @@ from .findings import Finding, Severity, finding
 
 _REMEDIES: Final[Mapping[Cause, str]] = {
     Cause.DATABASE_UNREACHABLE: (
-        "start the database, or repair the connection to it; the participant's log has the exact error. A participant "
-        "of a database server reconnects automatically. Saga steps and events are then retried within a minute, and "
-        "this finding may remain until they are"
+        "look up the exact error in the participant's log: the database may be down or unreachable, or the DSN may "
+        "have an outdated host or password. A participant of a database server reconnects automatically, but must be "
+        "restarted to use a new DSN. Saga steps and events are then retried within a minute, and this finding may "
+        "remain until they are"
     ),
     Cause.DATABASE_LOCKED: "end the transaction of the other program that is writing to the participant's database",
     Cause.STORAGE_FAILED: "check the database's disk, and free some space; the participant's log has the exact error",

@@ -99,36 +99,33 @@ class Session:
         Execution stops at the first error, and `failed_at` identifies the statement. `within_s` overrides the
         connection's timeout.
         """
-        self.failed_at = 0
-        try:
-            with TimeLimit(self._timeout_s if within_s is None else within_s):
-                cursor = self._connection.cursor()
-                await cursor.execute("; ".join(statements))
-                self.failed_at = 1
-                while await cursor.nextset():
-                    self.failed_at += 1
-                return int(cursor.rowcount)
-        except BaseException as error:
-            self._failed(error)
-            raise
+        _, changed = await self._run_all(statements, self._timeout_s if within_s is None else within_s)
+        return changed
 
     async def begin(self, *statements: str) -> int:
         """Like `script`, for the statements that begin new work. Raises `Unavailable` if the server is read-only.
 
         The server would reject the work's writes itself, unless the user has a privilege such as CONNECTION_ADMIN.
         """
+        ((read_only,),), changed = await self._run_all((f"SELECT {READ_ONLY}", *statements), self._timeout_s)
+        await self.settled(read_only)
+        return changed
+
+    async def _run_all(self, statements: Sequence[str], within_s: float) -> tuple[Sequence[tuple[Any, ...]], int]:
+        """Returns the rows of the first statement, and how many rows the last one changed."""
+        self.failed_at = 0
         try:
-            with TimeLimit(self._timeout_s):
+            with TimeLimit(within_s):
                 cursor = self._connection.cursor()
-                await cursor.execute("; ".join((f"SELECT {READ_ONLY}", *statements)))
-                (read_only,) = await cursor.fetchone()
+                await cursor.execute("; ".join(statements))
+                rows = await cursor.fetchall() if cursor.description is not None else ()
+                self.failed_at = 1
                 while await cursor.nextset():
-                    pass
+                    self.failed_at += 1
+                return rows, int(cursor.rowcount)
         except BaseException as error:
             self._failed(error)
             raise
-        await self.settled(read_only)
-        return int(cursor.rowcount)
 
     async def last_rows(self, *statements: str, parameters: Parameters = ()) -> Sequence[tuple[Any, ...]]:
         """Runs Outlast's own statements in one round trip, and returns the rows of the last query among them."""

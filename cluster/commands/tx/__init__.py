@@ -2,14 +2,15 @@
 
 This module implements `submit`, `show` and `complete`. The other modules are:
 
-abort    `outlast tx abort`
-address  `outlast tx address`
-bulk     applies `abort` or `give-up` to many transactions
-give_up  `outlast tx give-up`
-listing  `outlast tx list`, and the filters that it shares with `abort`
-resolve  `outlast tx resolve` and `acknowledge`
-summary  `outlast tx summary`
-output   formats transactions, and has the helpers that the actions share
+abort        `outlast tx abort`
+acknowledge  `outlast tx acknowledge`
+address      `outlast tx address`
+bulk         applies an action to many transactions
+give_up      `outlast tx give-up`
+listing      `outlast tx list`, and the filters that it shares with `abort`
+resolve      `outlast tx resolve`
+summary      `outlast tx summary`
+output       formats transactions, and has the helpers that the actions share
 """
 
 import argparse
@@ -39,11 +40,12 @@ from ..options import add_command, add_commands, keep_name, show_examples
 from ..terminal import FAILED, OK, UNKNOWN, complain
 from ..times import a_timeout
 from .abort import abort_arguments
+from .acknowledge import acknowledge_arguments
 from .address import address_arguments
 from .give_up import give_up_arguments
 from .listing import listing_arguments, with_key
 from .output import PATIENCE_S, a_gid, is_saga, not_yet, path_to, print_as_asked, reason_of
-from .resolve import acknowledge_arguments, resolve_arguments
+from .resolve import resolve_arguments
 from .summary import summary_arguments
 
 _FILE_BYTES_MAX: Final = 16 << 20
@@ -79,7 +81,7 @@ def tx_arguments(command: argparse.ArgumentParser) -> None:
         ("resolve", "record that a branch of a decided transaction was resolved manually", resolve_arguments),
         (
             "acknowledge",
-            "acknowledge a manually resolved transaction, so that it can expire",
+            "confirm that you have checked a manually resolved or incomplete transaction, so that it can expire",
             acknowledge_arguments,
         ),
         ("give-up", "mark stuck events as handled, so that they are no longer retried", give_up_arguments),

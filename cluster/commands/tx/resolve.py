@@ -1,4 +1,4 @@
-"""`outlast tx resolve` and `outlast tx acknowledge`: record branches that an operator has resolved manually."""
+"""`outlast tx resolve`: records branches that an operator has resolved manually."""
 
 import argparse
 from pathlib import Path
@@ -160,18 +160,3 @@ def _report(arguments: argparse.Namespace, txn: dict[str, Any], told: dict[str, 
         if status == OK:
             print(said)
     return status if status == OK else complain(said, status)
-
-
-def acknowledge_arguments(command: argparse.ArgumentParser) -> None:
-    """Adds the arguments of `outlast tx acknowledge`."""
-    command.set_defaults(run=with_nodes, work=acknowledge)
-    show_examples(command, "outlast tx acknowledge local-abcd-2-17")
-    command.add_argument("gid", type=a_gid)
-
-
-async def acknowledge(arguments: argparse.Namespace, caller: Caller) -> int:
-    """Record that an operator has dealt with a manually resolved transaction."""
-    path = path_to(arguments.gid, "/acknowledge")
-    answer = await caller.anywhere("POST", path, within_s=PATIENCE_S)
-    print_as_asked(arguments, transaction(answer))
-    return OK

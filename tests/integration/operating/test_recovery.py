@@ -16,6 +16,8 @@ from outlast.cluster.http_client import Unreachable
 from outlast.cluster.lab.proxy import Hold
 from outlast.cluster.local.cluster import LocalCluster
 from outlast.participants.shop import audit
+from tests import ROOT
+from tests.support.event_processes import SOURCE, Databases, EventProcesses
 from tests.support.shop_world import APART, ShopWorld, decision_of
 from tests.support.world import PATIENCE_S, Told, eventually
 
@@ -31,6 +33,7 @@ async def outlast(*words: object, status: int = 0) -> Any:
         "-m",
         "outlast.cluster.cli",
         *map(str, words),
+        stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
@@ -110,6 +113,15 @@ def books_are_right(world: ShopWorld) -> None:
     assert not report.in_doubt
 
 
+def next_generation(old: LocalCluster, folder: Path) -> LocalCluster:
+    """An empty cluster with the old one's addresses, into which a backup can be restored."""
+    for node in NODES:
+        (folder / node).mkdir(parents=True)
+        text = (old.data / node / "node.toml").read_text()
+        (folder / node / "node.toml").write_text(text.replace("node =", "generation = 2\nnode =", 1))
+    return LocalCluster(folder)
+
+
 async def test_a_backup_under_load_is_restored(tmp_path: Path) -> None:
     file = tmp_path / "copy.outlast"
     async with ShopWorld(tmp_path, seed=3) as world:
@@ -125,11 +137,7 @@ async def test_a_backup_under_load_is_restored(tmp_path: Path) -> None:
             hold.drop()
         assert copy["transactions"] >= len(before)
         old = world.cluster
-        for node in NODES:
-            (tmp_path / "new" / node).mkdir(parents=True)
-            text = (old.data / node / "node.toml").read_text()
-            (tmp_path / "new" / node / "node.toml").write_text(text.replace("node =", "generation = 2\nnode =", 1))
-        async with LocalCluster(tmp_path / "new") as world.cluster:
+        async with next_generation(old, tmp_path / "new") as world.cluster:
             found = await outlast("restore", file, "--data", world.cluster.data, "--json")
             assert found["open"] is False
             assert found["settled"]["committed"] >= 1
@@ -155,6 +163,42 @@ async def test_a_backup_under_load_is_restored(tmp_path: Path) -> None:
             refused = await outlast("restore", file, "--data", world.cluster.data, status=1)
             assert "has had transactions" in str(refused)
         world.cluster = old
+
+
+async def test_event_deliveries_that_a_restore_marked_are_acknowledged_together(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    file = tmp_path / "copy.outlast"
+    async with EventProcesses(tmp_path, Databases("sqlite", tmp_path, None)) as world:
+        await world.publish("order", [0])
+        await world.verify({"order": 1})
+        await outlast("backup", file, "--data", world.cluster.data, "--json")
+        await world.ask("order", 1)
+        await world.ask("order", 2)
+        await world.verify({"order": 3})
+        await asyncio.gather(*map(world.kill, NODES))
+        async with next_generation(world.cluster, tmp_path / "new") as cluster:
+            there = ("--data", cluster.data, "--json")
+
+            async def marked() -> dict[str, list[str]]:
+                found = {"stock": [], SOURCE: []}
+                for txn in (await outlast("tx", "list", "--heuristic", *there))["transactions"]:
+                    found[txn["branches"][0]["participant"]].append(txn["gid"])
+                return found
+
+            await outlast("restore", file, *there)
+            deliveries, own_sagas = (await marked()).values()
+            assert (len(deliveries), len(own_sagas)) == (2, 2)
+
+            assert "placed for stock (2)" in await outlast("tx", "acknowledge", "--events", *there, status=1)
+            done = await outlast("tx", "acknowledge", "--events", "--yes", *there)
+            assert done["acknowledged"] == deliveries
+            assert await marked() == {"stock": [], SOURCE: own_sagas}
+
+            assert (await outlast("tx", "acknowledge", *own_sagas, *there))["acknowledged"] == own_sagas
+            assert await marked() == {"stock": [], SOURCE: []}
+            await world.verify({"order": 3})
 
 
 async def test_two_disks_of_three_are_lost(tmp_path: Path) -> None:

@@ -338,6 +338,18 @@ async def test_the_command_records_the_resolution_and_says_that_no_participant_w
     assert stuck not in (await tx("list", "--heuristic"))[1]
 
 
+async def test_acknowledging_several_transactions_reports_those_that_were_refused(tx: Any, stuck: str) -> None:
+    await tx("resolve", stuck, "--branch", "mad", "--abort")
+    assert await tx("acknowledge", "--events", "--yes") == (0, "no event delivery is marked as incomplete\n", "")
+    for selection in ((), (stuck, "--events")):
+        status, _, err = await tx("acknowledge", *selection)
+        assert (status, "specify either gids or --events" in err) == (2, True)
+    assert stuck in (await tx("list", "--heuristic"))[1]
+    status, out, _ = await tx("acknowledge", "other-1-1", stuck)
+    assert (status, out.startswith("1 acknowledged; 1 refused: other-1-1")) == (1, True), out
+    assert stuck not in (await tx("list", "--heuristic"))[1]
+
+
 @pytest.mark.parametrize(
     ("rule", "status", "says"),
     [
