@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from ...local.process import ProcessTrouble
 from ..checks import judge
+from ..checks.acknowledged import never_committed
 from ..checks.doubt import waits
 from ..checks.recovery import BACK_S, WINDOW_S, back_after_s, customers_in, disturbed, share
 from ..customers import Customers, Requests
@@ -45,6 +46,9 @@ MAX_MINUTES: Final = 30.0
 
 BEFORE_S: Final = 5.0
 """How long the load runs before the faults begin, to measure the throughput that must be reached again afterwards."""
+
+_WARM_UP_S: Final = 60.0
+"""How much longer the faults wait if the load has not got going by then, as can happen on a busy machine."""
 
 _REST_S: Final = 90.0
 _LEADER_S: Final = 60.0
@@ -218,7 +222,8 @@ async def _run(
                     from .application import Restarts  # it needs asyncpg
 
                     group.create_task(Restarts(site.application, requests, history, options.seed).run())
-                began_s = history.now_s + BEFORE_S
+                await _until_warm(history)
+                began_s = history.now_s
                 await faults.run(began_s)
                 await asyncio.sleep(max(0.0, began_s + seconds - history.now_s))
                 tell("all faults have ended; the load continues until the throughput recovers")
@@ -249,6 +254,16 @@ async def _read_databases(site: Site, history: History) -> None:
 
         history.note("effects", participant=LEDGER, counts=await read_effects(site.ledger, ON_SERVER))
         await note_tables(history, site.dsns)
+
+
+async def _until_warm(history: History) -> None:
+    """Waits until the checks have a baseline: a customer was served promptly, and each sort of work has committed."""
+    await asyncio.sleep(BEFORE_S)
+    until_s = history.now_s + _WARM_UP_S
+    while history.now_s < until_s:
+        if share(customers_in(history.events), 0.0, history.now_s) and not never_committed(history):
+            return
+        await asyncio.sleep(_LOOK_S)
 
 
 async def _until_back(history: History) -> None:

@@ -7,6 +7,16 @@ from ..history import SHOP, History
 _SLACK_S: Final = 60.0
 
 
+def never_committed(history: History) -> list[str]:
+    """The sorts of transactions for which no client has been told of a commit."""
+    committed = {
+        asked.get("of", SHOP)
+        for asked, answer in history.requests()
+        if answer is not None and answer.get("gid") is not None and answer["outcome"] == "committed"
+    }
+    return [sort for sort in history.books if sort not in committed]
+
+
 def acknowledged(history: History) -> list[str]:
     """Compares the answers that clients got with what nodes and databases have at rest."""
     complaints = []
@@ -18,8 +28,7 @@ def acknowledged(history: History) -> list[str]:
                 told[answer["gid"]] = (asked["key"], asked.get("of", SHOP), outcome, answer["at"])
     complaints += [
         f"no {sort} transaction was acknowledged as committed, so the run proves nothing"
-        for sort in history.books
-        if not any(outcome == "committed" for _, of, outcome, _ in told.values() if of == sort)
+        for sort in never_committed(history)
     ]
     said: dict[str, dict[str, str]] = {}
     looked_s = 0.0
