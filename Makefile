@@ -16,7 +16,7 @@ QUICK := tests/guarantees tests/differential tests/repository tests/unit
 # The tests start thousands of processes. Without cached bytecode, each of them would recompile the whole package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test precompile test-all test-rest test-tools test-upgrade check simulate bench bench-compare bench-databases bench-failover bench-peers bench-start bench-strain fuzz soak-age old-sagas soak lock clean help
+.PHONY: demo test precompile test-all test-rest test-long test-tools test-upgrade check simulate bench bench-compare bench-databases bench-failover bench-peers bench-start bench-strain fuzz soak-age old-sagas soak lock clean help
 
 help:            ## list these targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/  -/'
@@ -50,10 +50,13 @@ test: $(READY)   ## run lint, type checks, unit tests and one test per guarantee
 precompile: $(READY)
 	@$(BIN)/python -m pytest --collect-only $(QUICK) > /dev/null || true
 
-test-all: test test-rest  ## run every test; docs/dev/TESTING.md lists the programs that some tests need
+test-all: test test-rest  ## run the same tests as CI; docs/dev/TESTING.md lists the programs that some tests need
 
 test-rest: $(READY)  ## run the tests that make test leaves out
 	$(PYTEST) -n $(WORKERS) $(addprefix --only-slow-in=,$(QUICK))
+
+test-long: $(READY)  ## run every test, including the long ones that CI leaves out; do this before a release
+	OUTLAST_LONG=1 $(PYTEST) -n $(WORKERS)
 
 test-tools: $(READY)  ## run only the tests of the commands, demo, doctor, chaos runs, fuzzers and checkers
 	$(PYTEST) -n $(WORKERS) -m tools

@@ -72,6 +72,11 @@ async def shop(server, tmp_path):
         yield shop
 
 
+@pytest.mark.parametrize(
+    "server",
+    [pytest.param("files", marks=pytest.mark.long), pytest.param("postgres", marks=pytest.mark.long), "mariadb"],
+    indirect=True,
+)
 async def test_each_order_is_sent_or_undone_while_services_and_the_leader_are_killed(shop):
     rng = random.Random(30)
     sent, others = set(), set()
@@ -134,6 +139,11 @@ async def given_up_before_it_is_charged(shop):
     unreserved.release()
 
 
+@pytest.mark.parametrize(
+    "server",
+    [pytest.param("files", marks=pytest.mark.long), "postgres", pytest.param("mariadb", marks=pytest.mark.long)],
+    indirect=True,
+)
 async def test_an_overdue_order_is_undone_even_by_a_service_that_has_not_done_its_part(shop):
     async with given_up_before_it_is_charged(shop):
         pass

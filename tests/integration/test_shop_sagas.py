@@ -51,6 +51,7 @@ async def check(world: MixedWorld) -> None:
     assert audit(world.books).stock_available < audit(world.books).stock_initial
 
 
+@pytest.mark.long
 async def test_all_protocols_share_the_tables_of_files(tmp_path: Path) -> None:
     async with MixedWorld(tmp_path, seed=31) as world:
         await check(world)

@@ -16,6 +16,7 @@ from tests.bench.databases import check_totals
 pytestmark = pytest.mark.tools
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_every_workload_on_postgresql_is_measured_beside_its_baseline(tmp_path):
     report = tmp_path / "databases.json"

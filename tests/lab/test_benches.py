@@ -26,6 +26,7 @@ BENCHES = {
         *("--rate=10", "--warm-up=1", "--seconds=1"),
     ),
 }
+HEADLINE = ("tests.bench", "tests.bench.databases")
 
 
 def test_every_benchmark_of_the_makefile_is_listed():
@@ -35,7 +36,9 @@ def test_every_benchmark_of_the_makefile_is_listed():
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("bench", BENCHES)
+@pytest.mark.parametrize(
+    "bench", [pytest.param(name, marks=() if name in HEADLINE else pytest.mark.long) for name in BENCHES]
+)
 def test_each_benchmark_runs(bench):
     command = [sys.executable, "-m", *bench.split(), *BENCHES[bench]]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=390, check=False)

@@ -29,6 +29,7 @@ async def test_processes_end_as_the_simulation_says(tmp_path):
     assert max(ours.blocked_s.values()) < LASTS_S, "the locks were released while the coordinator was still down"
 
 
+@pytest.mark.long
 async def test_a_slow_link_splits_3pc_and_a_saga_outlasts_its_leader(tmp_path):
     folders = [tmp_path / name for name in ("3pc", "saga")]
     for folder in folders:
@@ -42,6 +43,7 @@ async def test_a_slow_link_splits_3pc_and_a_saga_outlasts_its_leader(tmp_path):
     assert 0 < saga.half_s < LASTS_S
 
 
+@pytest.mark.long
 async def test_many_clients_at_once_lose_no_money(tmp_path, monkeypatch):
     monkeypatch.setattr(load, "CLIENTS", (1, 8))
     monkeypatch.setattr(load, "EACH_S", 0.5)

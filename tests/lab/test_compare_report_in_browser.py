@@ -46,6 +46,7 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
+@pytest.mark.long
 async def test_the_page_is_legible_on_phones_in_dark_mode_and_with_a_screen_reader(page: Path, tmp_path: Path) -> None:
     with chromium(tmp_path / "profile") as address:
         async with new_tab(address) as tab:

@@ -287,6 +287,7 @@ async def test_the_demo_survives_outages_of_database_servers(open_folder: Path, 
     assert pids == [None] * len(pids)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("protocol", ["saga", "tcc", "events"])
 async def test_the_demo_runs_sagas_tcc_and_events_on_mixed_databases(open_folder: Path, protocol: str) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from outlast.cluster.http_client import ApiResponse, Unreachable
-from outlast.cluster.lab import observer
+from outlast.cluster.lab import customers, observer
 from outlast.cluster.lab.checks.answered import answered
 from outlast.cluster.lab.checks.leaders import leaders
 from outlast.cluster.lab.history import History
@@ -38,6 +38,8 @@ class Replies:
 @pytest.fixture(autouse=True)
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(observer, "LOOK_S", 0.0)
+    monkeypatch.setattr(customers, "backoff_s", lambda *_: 0.0)
+    monkeypatch.setattr(customers, "jittered_s", lambda *_: 0.0)
 
 
 class Minutes(History):

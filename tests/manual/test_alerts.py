@@ -169,7 +169,9 @@ def told(*, fires: bool) -> set[str]:
     return {f"{each.alert}: {each.about}" for each in CASES if bool(each.fires) == fires}
 
 
-@pytest.mark.parametrize("scrape_s", [15, 60], ids=lambda scrape_s: f"scraped every {scrape_s} s")
+@pytest.mark.parametrize(
+    "scrape_s", [pytest.param(15, marks=pytest.mark.long), 60], ids=lambda scrape_s: f"scraped every {scrape_s} s"
+)
 def test_every_alert_fires_when_it_should_and_only_then(tmp_path: Path, scrape_s: int) -> None:
     """60 s is what Prometheus does unless it is told otherwise."""
     assert wrong(CASES, tmp_path, scrape_s=scrape_s) == set()

@@ -148,16 +148,19 @@ def test_nothing_acknowledged_is_lost_with_two_of_five_disks(seed: int) -> None:
 
 @pytest.mark.tools
 @pytest.mark.parametrize(
-    ("log_type", "violation"),
+    ("log_type", "violation", "first_seed"),
     [
-        (EagerRaftLog, "acknowledged"),
-        (ImpatientRaftLog, "acknowledged|LogDiverged|another history"),
-        (GullibleRaftLog, "acknowledged|LogDiverged|another history"),
+        (EagerRaftLog, "acknowledged", 0),
+        (ImpatientRaftLog, "acknowledged|LogDiverged|another history", 95),
+        (GullibleRaftLog, "acknowledged|LogDiverged|another history", 16),
     ],
 )
 @pytest.mark.timeout(900)  # it may simulate hundreds of seeds
-def test_checker_catches_nodes_that_become_voters_too_soon(log_type: type[RaftLog], violation: str) -> None:
-    seeds = range(600)
+def test_checker_catches_nodes_that_become_voters_too_soon(
+    log_type: type[RaftLog], violation: str, first_seed: int
+) -> None:
+    """The search begins at a seed that is known to work, and continues in case a change has altered that run."""
+    seeds = range(first_seed, 600)
     for seed in seeds:
         _cluster, found = lived_through(seed, log_type)
         if any(kind in one for one in found for kind in violation.split("|")):

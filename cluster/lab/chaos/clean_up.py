@@ -40,7 +40,8 @@ def watch_over(mounted: Sequence[Path], folders: Sequence[Path]) -> subprocess.P
 
 def users(folder: Path) -> list[int]:
     """Finds the pids of all processes that have `folder` as an argument, work in it, or have a file of it open."""
-    return [pid for pid in _others() if _uses(pid, folder)]
+    real = f"{folder.resolve()}/"
+    return [pid for pid in _others() if _uses(pid, folder, real)]
 
 
 def owned_by(owner: Identity) -> list[Identity]:
@@ -50,7 +51,8 @@ def owned_by(owner: Identity) -> list[Identity]:
     return [identity for identity in found if identity is not None]
 
 
-def _uses(pid: int, folder: Path) -> bool:
+def _uses(pid: int, folder: Path, real: str) -> bool:
+    """`real` is the resolved `folder` with a final slash. Comparing text is fast enough for thousands of open files."""
     if any(str(folder) in word for word in _words(pid)):
         return True
     process = Path("/proc") / str(pid)
@@ -59,7 +61,7 @@ def _uses(pid: int, folder: Path) -> bool:
         links += (process / "fd").iterdir()
     for link in links:
         with contextlib.suppress(OSError):
-            if Path(os.readlink(link)).is_relative_to(folder.resolve()):
+            if f"{os.readlink(link)}/".startswith(real):
                 return True
     return False
 

@@ -25,6 +25,12 @@ MORE_BYTES: Final = 8 << 20
 """So much more memory may the source have used by then, for what it does besides."""
 
 
+@pytest.mark.parametrize(
+    "databases",
+    ["sqlite", pytest.param("postgres", marks=pytest.mark.long), pytest.param("mariadb", marks=pytest.mark.long)],
+    indirect=True,
+    scope="module",
+)
 async def test_a_source_that_comes_back_late_delivers_nothing_twice(
     databases: Databases, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -56,6 +62,12 @@ async def test_a_source_that_comes_back_late_delivers_nothing_twice(
         await world.verify({"away": 1})
 
 
+@pytest.mark.parametrize(
+    "databases",
+    [pytest.param("sqlite", marks=pytest.mark.long), "postgres", pytest.param("mariadb", marks=pytest.mark.long)],
+    indirect=True,
+    scope="module",
+)
 async def test_a_subscriber_that_is_down_holds_up_no_others(databases: Databases, tmp_path: Path) -> None:
     """Its events wait in their table, and not in the source's memory."""
     async with EventProcesses(tmp_path, databases, listeners=("stock", "mail")) as world:

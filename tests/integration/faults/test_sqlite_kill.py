@@ -166,7 +166,9 @@ async def in_doubt(participant):
         return {each["gid"] for each in (await response.json())["branches"]}
 
 
-@pytest.mark.parametrize("steps", [0.0, 0.5], ids=["branches", "branches and steps"])
+@pytest.mark.parametrize(
+    "steps", [pytest.param(0.0, marks=pytest.mark.long), 0.5], ids=["branches", "branches and steps"]
+)
 async def test_votes_steps_and_acknowledgements_survive_kill_9(tmp_path, steps):
     inventory.seed(tmp_path, {f"sku-{i}": STOCK for i in range(SKUS)})
     participant, told = Participant(tmp_path), Told()
