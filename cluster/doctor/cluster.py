@@ -536,8 +536,9 @@ def _incomplete(sagas: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
         ),
         todo=(
             f"check which steps are done (outlast tx show {gid}; to list all such sagas: outlast tx list "
-            f"--heuristic), and perform any missing ones manually; then run outlast tx acknowledge {gid}. Event "
-            "deliveries need no manual work: clear those first with outlast tx acknowledge --events"
+            f"--heuristic), and perform any missing ones manually; then run outlast tx acknowledge {gid}. If you use "
+            "events, first clear their deliveries with outlast tx acknowledge --events, and check your subscribers' "
+            "data: events that were in flight when the cluster was lost may have been handled twice"
         ),
         since=min((at for txn in sagas if (at := seconds_of(txn["decided_at"])) is not None), default=None),
         about=tuple(txn["gid"] for txn in sagas),

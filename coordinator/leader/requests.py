@@ -483,7 +483,7 @@ class Requests:
         require_whole(txn)
         if txn.acknowledged_at is None:
             raise Conflict(
-                f"no branch of {gid} was resolved by an operator, so there is nothing to acknowledge",
+                f"{gid} is not marked as manually resolved or incomplete, so there is nothing to acknowledge",
                 code="not_resolved",
             )
         return txn

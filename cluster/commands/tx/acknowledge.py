@@ -1,10 +1,11 @@
 """`outlast tx acknowledge`: records that an operator has checked the data of heuristic transactions."""
 
 import argparse
+import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Mapping
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from ...http_client import Caller
 from ...response_checks import PARTICIPANTS, checked, transaction
@@ -40,28 +41,41 @@ def acknowledge(arguments: argparse.Namespace) -> int:
         return status
     if deliveries and not arguments.yes:
         counts = ", ".join(f"{each} ({count})" for each, count in sorted(Counter(deliveries.values()).items()))
-        found = f"The only recorded step of these sagas is named after a topic of its participant: {counts}"
-        if (why := objection(found, "Acknowledge them as event deliveries?")) is not None:
+        found = (
+            f"Deliveries were found for these topics: {counts}. They are recognized by their step names, so do not "
+            "continue if one of your own sagas has a step with one of these names."
+        )
+        if (why := objection(found, "Acknowledge them?")) is not None:
             return complain(f"nothing was acknowledged{why}", FAILED)
     return with_nodes(arguments, partial(_acknowledge_many, arguments.gid or deliveries))
 
 
 async def _find_deliveries(deliveries: dict[str, str], _: argparse.Namespace, caller: Caller) -> int:
-    """Add the gid and a description of each handled event whose saga is marked as incomplete to `deliveries`.
-
-    A restore rebuilds such a saga from the subscriber's record alone, because the publisher keeps no record of its own
-    step. The name of the subscriber's step is therefore all that identifies an event.
-    """
+    """Add the gid and a description of each handled event whose saga is marked as incomplete to `deliveries`."""
     answer = await caller.anywhere("GET", "/v1/participants", within_s=PATIENCE_S)
     participants = checked(answer, PARTICIPANTS, "a list of participants")["participants"]
     subscriptions = {(each["name"], topic) for each in participants for topic in each.get("topics", ())}
     async for rows, _after in pages(caller, {"heuristic": "true", "results": "false"}):
         for txn in rows:
-            match txn:
-                case {"heuristic": "incomplete", "state": "committed", "branches": [step]}:
-                    if (step["participant"], step["branch"]) in subscriptions:
-                        deliveries[txn["gid"]] = f"{step['branch']} for {step['participant']}"
+            if is_marked_delivery(txn, subscriptions):
+                step = txn["branches"][0]
+                deliveries[txn["gid"]] = f"{step['branch']} for {step['participant']}"
     return OK
+
+
+def is_marked_delivery(txn: Mapping[str, Any], subscriptions: Container[tuple[str, str]]) -> bool:
+    """Whether a saga that is marked as incomplete has delivered events. subscriptions: participants with a topic.
+
+    A restore rebuilds such a saga from the subscriber's record alone, because the publisher keeps no record of its own
+    step. The name of the subscriber's step, which is the topic, is therefore all that identifies an event. Steps that
+    users leave unnamed are named after their participant, so such a name proves nothing even if it is also a topic.
+    """
+    match txn:
+        case {"heuristic": "incomplete", "state": "committed", "branches": [step]}:
+            participant, name = step["participant"], step["branch"]
+            is_default = re.fullmatch(rf"{re.escape(participant)}(-\d+)?", name) is not None
+            return (participant, name) in subscriptions and not is_default
+    return False
 
 
 async def _acknowledge_one(arguments: argparse.Namespace, caller: Caller) -> int:

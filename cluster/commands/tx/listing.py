@@ -123,7 +123,7 @@ def listing_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--heuristic",
         action="store_true",
-        help="only transactions that a participant contradicts or an operator resolved",
+        help="only transactions that a participant contradicts, an operator resolved, or a restore marked incomplete",
     )
     command.add_argument("--limit", type=a_count, default=20, help="the most transactions to list (%(default)s)")
     command.add_argument("--after", type=a_gid, metavar="GID", help="continue the list after this transaction")
