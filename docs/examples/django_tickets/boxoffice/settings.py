@@ -69,7 +69,7 @@ DATABASES = {
         "ENGINE": "django.db.backends.sqlite3",
         "NAME": BASE_DIR / f"{alias}.sqlite3",
         "OPTIONS": {"transaction_mode": "IMMEDIATE"},
-        "TEST": {"NAME": BASE_DIR / f"test_{alias}.sqlite3"},  # services cannot open a database in memory
+        "TEST": {"NAME": BASE_DIR / f"test_{alias}.sqlite3"},  # Outlast needs a file, not an in-memory database
     }
     for alias in ("default", "billing")
 }
