@@ -185,7 +185,7 @@ async def rehearse_in(
     changed = False
 
     async def run(key: BranchId, text: bytes, then: After | None = None, result: bytes | None = None) -> bytes | None:
-        with recorded_alarms() as alarms:
+        with recorded_alarms(is_rehearsal=True) as alarms:
             returned = await sandbox.run(key, text, then, result)
         if alarms:
             why = f"{name} cannot be checked, because work has bypassed the branch, and may have changed real data:"

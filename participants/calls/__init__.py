@@ -14,7 +14,7 @@
     tracking             sees the statements and blocks that a function starts on an async branch
     dropped              reports coroutines that are dropped without being awaited
     new_tasks            follows the coroutines that tasks take as arguments or return
-    patching             wraps methods of the standard library
+    patching             wraps methods of other libraries
     references           finds the coroutines and tasks that hold a branch
     task_tree            records which tasks of a call created which, and their failures
     joining              waits for the tasks that a function has left running, and raises their exceptions
@@ -26,7 +26,8 @@
     generator_exit       tells whether a generator is being closed
     dropped_generators   waits for the cleanup of an async generator that was dropped inside a block
     commit_hooks         runs callbacks after a function's transaction has committed
-    outside_writes       sees writes through Django and SQLAlchemy that bypass the branch
+    outside_writes       sees writes that bypass the branch
+    drivers              reports the statements on a database driver's own connections
     write_recognition    tells from the text of a statement whether it writes
 
 The same check for a missing `await` applies to an application-managed transaction:

@@ -1,11 +1,11 @@
-"""Detects writes through Django and SQLAlchemy that bypass the branch of the running call.
+"""Detects writes through Django, SQLAlchemy and database drivers that bypass the branch of the running call.
 
 Such a write commits on a connection of its own: it survives an abort, and runs twice when the call is retried. Django's
 ORM is refused before the write, unless its connection is the branch itself (see `participants.django`). A separate
-SQLAlchemy engine only raises an alarm, because a program creates one on purpose, often for another database, and may
-already make its writes idempotent.
+SQLAlchemy engine or a driver's connection only raises an alarm, because a program creates one on purpose, often for
+another database, and may already make its writes idempotent.
 
-Neither library is imported unless the application has imported it. Writes are recognized by their SQL, so a database
+No library is imported unless the application has imported it. Writes are recognized by their SQL, so a database
 function that writes inside a SELECT goes undetected. So do the writes of a thread that the operation has started,
 once the operation has returned: such a thread may be a worker that serves others.
 """
@@ -13,13 +13,15 @@ once the operation has returned: such a thread may be a worker that serves other
 import concurrent.futures
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from functools import cache, wraps
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from .drivers import watch_drivers
 from .patching import Method, wrap_method
 from .running import OutsideWrites, RunningCall, current_call
 from .write_recognition import is_write
@@ -29,6 +31,8 @@ _DRIVER_METHODS: Final = frozenset({"copy", "copy_expert", "copy_from", "execute
 
 _CONSEQUENCE: Final = "which commits outside the branch, so the write survives an abort and runs again on a retry"
 
+_IF_INTENDED: Final = "If the write is intended, make it idempotent, and put it in `with outlast.outside_branch():`"
+
 _submitted_by: Final[ContextVar[RunningCall | None]] = ContextVar("submitted_by", default=None)
 """In a thread of a pool: the call that submitted the job which is running."""
 
@@ -37,6 +41,22 @@ _started_by: Final[WeakKeyDictionary[threading.Thread, RunningCall]] = WeakKeyDi
 
 _submitting: Final = ContextVar("submitting", default=False)
 
+_is_intended: Final = ContextVar("outlast_outside_branch", default=False)
+
+
+@contextmanager
+def outside_branch() -> Iterator[None]:
+    """Declares that the writes in this `with` block are meant to commit on their own, on another connection.
+
+    The participant neither refuses nor reports them. They survive an abort, and run again if the function is retried,
+    so they must be idempotent. Statements on the branch itself are not affected.
+    """
+    token = _is_intended.set(True)
+    try:
+        yield
+    finally:
+        _is_intended.reset(token)
+
 
 def watch_libraries() -> None:
     """Starts to watch each library that the application has imported by now."""
@@ -44,6 +64,8 @@ def watch_libraries() -> None:
         _watch_django()
     if "sqlalchemy" in sys.modules:
         _watch_sqlalchemy()
+    if watch_drivers(_check_driver):
+        _watch_threads()
 
 
 def _watched_call() -> RunningCall | None:
@@ -51,7 +73,7 @@ def _watched_call() -> RunningCall | None:
     if call is None and _started_by:
         call = _started_by.get(threading.current_thread())
         call = None if call is None or call.over else call
-    return None if call is None or call.writes is OutsideWrites.DECLARED else call
+    return None if call is None or call.writes is OutsideWrites.DECLARED or _is_intended.get() else call
 
 
 @cache
@@ -67,6 +89,7 @@ def _linking_threads(start: Method) -> Method:
         current_call.set(None)
         _submitted_by.set(None)
         _submitting.set(False)
+        _is_intended.set(False)
         start(thread)
 
     @wraps(start)
@@ -148,6 +171,7 @@ def _check_django(cursor: Any, method: str, sql: object) -> None:
         return
     if not (method in ("callproc", "copy_from") or is_write(sql)):
         return
+    call.wrote_outside = True
     through = f"through Django's connection {cursor.db.alias!r}"
     advice = f"Only a function of outlast.django.Service(using={cursor.db.alias!r}) may do so, in its own thread"
     if call.over and call.failed:
@@ -160,8 +184,7 @@ def _check_django(cursor: Any, method: str, sql: object) -> None:
     else:
         raise call.fail(
             "outside_write",
-            f"tried to write {through}, {_CONSEQUENCE}. {advice}. Or register the operation with undo_refused=True,"
-            " make the write idempotent, and revert it in the compensation",
+            f"tried to write {through}, {_CONSEQUENCE}. {advice}. {_IF_INTENDED}",
         )
 
 
@@ -175,9 +198,10 @@ def _watch_sqlalchemy() -> None:
     def check(connection: Any, _cursor: object, sql: str, *_more: object) -> None:
         call = _watched_call()
         if call is not None and not _is_branch(connection) and is_write(sql):
+            call.wrote_outside = True
             call.alarm(
-                f"wrote through a separate SQLAlchemy engine, {_CONSEQUENCE}: use branch.session() or branch.execute();"
-                " if the write is intended, register the operation with undo_refused=True"
+                f"wrote through a separate SQLAlchemy engine, {_CONSEQUENCE}. Use branch.session() or branch.execute()."
+                f" {_IF_INTENDED}"
             )
 
     event.listen(Engine, "before_cursor_execute", check)
@@ -186,3 +210,16 @@ def _watch_sqlalchemy() -> None:
 def _is_branch(connection: Any) -> bool:
     """Whether SQLAlchemy's connection is that of `branch.session()`, whose driver is one of Outlast's stand-ins."""
     return type(connection.connection.driver_connection).__module__.startswith("outlast.")
+
+
+def _check_driver(library: str, sql: object) -> None:
+    call = _watched_call()
+    if call is None or call.wrote_outside or not is_write(sql):
+        return
+    call.wrote_outside = True
+    # A rehearsal of such a function passes in version 0.2.0, and the write may be intended.
+    call.alarm(
+        f"wrote through a separate {library} connection, {_CONSEQUENCE}. Use branch.execute() or branch.session()."
+        f" {_IF_INTENDED}",
+        fails_rehearsal=False,
+    )

@@ -1,4 +1,4 @@
-"""Wraps methods of the standard library without disturbing the instrumentation that other libraries have added."""
+"""Wraps methods of other libraries without disturbing the instrumentation that tracers have added."""
 
 from collections.abc import Callable
 from inspect import getattr_static

@@ -27,8 +27,8 @@ ALARM_EVERY_S: Final = 60.0
 
 _alarmed_s: Final[dict[tuple[str, str], float]] = {}
 
-_recordings: Final[dict[object, list[str]]] = {}
-"""The lists of the open `recorded_alarms` blocks."""
+_recordings: Final[dict[object, tuple[list[str], bool]]] = {}
+"""The list of each open `recorded_alarms` block, and whether the block belongs to a rehearsal."""
 
 
 class OutsideWrites(Enum):
@@ -67,11 +67,14 @@ class RunningCall:
         "tree",
         "unstarted",
         "writes",
+        "wrote_outside",
     )
 
     def __init__(self, name: str, branch: object, writes: OutsideWrites) -> None:
         self.name, self.branch, self.writes = name, branch, writes
         self.over = self.failed = False
+        self.wrote_outside = False
+        """A write outside the branch has been reported, so the driver beneath an ORM need not report it again."""
         self.in_batch = False
         """The function handles one of several events that share the branch."""
         self.in_thread = False
@@ -109,10 +112,10 @@ class RunningCall:
             _log.error("%s fails: %s", _named(self.branch), refusal.reason)
         return refusal
 
-    def alarm(self, what: str, *, is_loss: bool = False) -> None:
+    def alarm(self, what: str, *, is_loss: bool = False, fails_rehearsal: bool = True) -> None:
         """Like `log_alarm`, and also reports the mistake to the open `recorded_alarms` blocks."""
-        for recording in list(_recordings.values()):
-            if f"{self.name} {what}" not in recording:
+        for recording, is_rehearsal in list(_recordings.values()):
+            if (fails_rehearsal or not is_rehearsal) and f"{self.name} {what}" not in recording:
                 recording.append(f"{self.name} {what}")
         self.log_alarm(what, is_loss=is_loss)
 
@@ -142,12 +145,13 @@ def call_of(branch: object) -> RunningCall | None:
 
 
 @contextmanager
-def recorded_alarms() -> Iterator[list[str]]:
+def recorded_alarms(*, is_rehearsal: bool = False) -> Iterator[list[str]]:
     """Yields a list that receives each distinct alarm about a call in this process, even if the log leaves it out."""
     key = object()
-    _recordings[key] = []
+    recording: list[str] = []
+    _recordings[key] = recording, is_rehearsal
     try:
-        yield _recordings[key]
+        yield recording
     finally:
         del _recordings[key]
 

@@ -77,7 +77,7 @@ def effect_with_result(sql: object, result: object) -> Effect | None:
 
 def code_of(sql: object) -> str:
     """The text of a statement without its comments, string literals and quoted names."""
-    if isinstance(sql, bytes):
+    if isinstance(sql, bytes | bytearray):
         sql = sql.decode(errors="replace")
     elif hasattr(sql, "as_string"):
         # Rendering may need a connection. The keywords are in the parts that are plain SQL.

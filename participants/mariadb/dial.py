@@ -9,6 +9,7 @@ import asyncmy
 import asyncmy.errors
 from asyncmy.constants import CLIENT
 
+from ..calls.drivers import mark_as_own
 from ..manager import unreachable
 from ..prepared.database import Misconfigured
 from ..prepared.settings import PreparedSettings
@@ -47,6 +48,7 @@ async def connect(address: Address, settings: PreparedSettings, *, first: bool =
         program_name="outlast",
         connect_timeout=max(1, int(settings.connect_within_s)),
     )
+    mark_as_own(connection)
     try:
         async with asyncio.timeout(settings.connect_within_s):
             await connection.connect()

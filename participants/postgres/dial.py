@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import asyncpg
 
+from ..calls.drivers import mark_as_own
 from ..manager import Unavailable, unreachable
 from ..prepared.database import Misconfigured
 from ..prepared.dsn import Host
@@ -150,6 +151,7 @@ class Dialer:
 
     async def _open(self, host: Host, session: Mapping[str, str], wanted: str) -> _Opened:
         connection = await self._connect(host, session, wanted)
+        mark_as_own(connection)
         try:
             async with asyncio.timeout(self._within_s):
                 timeline = await timeline_of(connection)

@@ -17,7 +17,7 @@ from django.conf import settings
 from django.db import connections, models
 from sqlalchemy import NullPool, create_engine, text
 
-from outlast import Refuse
+from outlast import Refuse, outside_branch
 from outlast.participants.calls import running
 from tests.support.mariadb_bench import bench as mariadb_bench
 from tests.support.postgres_bench import bench as postgres_bench
@@ -208,6 +208,17 @@ async def test_declared_outside_effects_may_write(bench, with_django, tickets, c
     for role in roles:
         assert await run_as(bench, role, paying_and(bench, with_django(create)), undo_refused=True) is None, role
     assert (seats(tickets), alarms(caplog)) == (["a"] + ["b"] * len(roles), [])
+
+
+@pytest.mark.parametrize("bench", ["sqlite"], indirect=True)
+async def test_a_django_write_in_a_declared_block_runs(bench, with_django, tickets, caplog):
+    def declared():
+        with outside_branch(), ThreadPoolExecutor() as pool:
+            with_django(create)()
+            pool.submit(with_django(create)).result()
+
+    assert await run_as(bench, "operation", paying_and(bench, declared)) is None
+    assert (seats(tickets), alarms(caplog)) == (["a", "b", "b"], [])
 
 
 async def test_a_view_may_write_while_an_operation_runs_and_afterwards(bench, with_django, tickets, caplog):

@@ -1,0 +1,92 @@
+"""Reports the statements that an application sends through a database driver's own connections.
+
+A driver is watched only once the application has imported it. `sqlite3` and `psycopg2` cannot be watched, because
+their classes are written in C. `aiosqlite` and `peewee` are listed because they are common ways to use those two.
+"""
+
+import sys
+from collections.abc import Callable
+from functools import partial, wraps
+from inspect import getattr_static, iscoroutinefunction
+from typing import Any, Final
+from weakref import WeakSet
+
+from .patching import Method, wrap_method
+
+Observer = Callable[[str, object], None]
+"""Takes the name of a library, and the statement that it is about to run."""
+
+_SQL_PARAMETERS: Final = ("query", "sql", "command", "statement", "sql_script")
+
+_COPIES: Final = frozenset({"copy_records_to_table", "copy_to_table"})
+"""Methods that take the name of a table instead of a statement."""
+
+_unwatched: Final[dict[tuple[str, str], tuple[str, ...]]] = {
+    ("aiomysql", "Connection"): ("query",),
+    ("aiosqlite", "Connection"): ("execute", "execute_fetchall", "execute_insert", "executemany", "executescript"),
+    ("aiosqlite", "Cursor"): ("execute", "executemany", "executescript"),
+    ("asyncmy", "Connection"): ("prepare", "query"),
+    ("asyncpg", "Connection"): (
+        "execute",
+        "executemany",
+        "fetch",
+        "fetchmany",
+        "fetchrow",
+        "fetchval",
+        "prepare",
+        *_COPIES,
+    ),
+    ("MySQLdb.connections", "Connection"): ("query",),
+    ("peewee", "Database"): ("execute_sql",),
+    ("psycopg", "AsyncCursor"): ("copy", "execute", "executemany", "stream"),
+    ("psycopg", "Cursor"): ("copy", "execute", "executemany", "stream"),
+    ("pymysql.connections", "Connection"): ("query",),
+}
+"""The methods that send a statement, by module and class."""
+
+_own: Final[WeakSet[object]] = WeakSet()
+
+
+def mark_as_own(connection: object) -> None:
+    """Exempts a connection that Outlast has opened, and on which branches run."""
+    _own.add(connection)
+
+
+def watch_drivers(observe: Observer) -> bool:
+    """Starts to watch the drivers that were imported since the last call. Returns whether there were any."""
+    found = False
+    for module, name in list(_unwatched):
+        owner = getattr(sys.modules.get(module), name, None)
+        if not isinstance(owner, type):
+            continue
+        found = True
+        for method in _unwatched.pop((module, name), ()):  # another thread may have been faster
+            # The method may be missing in this version, or a test may have replaced it with a mock.
+            if hasattr(type(getattr_static(owner, method, None)), "__get__"):
+                wrap_method(owner, method, partial(_observed, module.partition(".")[0], method, observe))
+    return found
+
+
+def _observed(library: str, name: str, observe: Observer, method: Method) -> Method:
+    def report(owner: object, arguments: tuple[Any, ...], options: dict[str, Any]) -> None:
+        if owner in _own:
+            return
+        if name in _COPIES:
+            observe(library, "COPY FROM")
+        elif arguments:
+            observe(library, arguments[0])
+        else:
+            observe(library, next((options[each] for each in _SQL_PARAMETERS if each in options), ""))
+
+    @wraps(method)
+    def run(self: object, /, *arguments: Any, **options: Any) -> Any:
+        report(self, arguments, options)
+        return method(self, *arguments, **options)
+
+    @wraps(method)
+    async def run_async(self: object, /, *arguments: Any, **options: Any) -> Any:
+        report(self, arguments, options)
+        return await method(self, *arguments, **options)
+
+    # Tracers and mocks check whether a method is a coroutine function.
+    return run_async if iscoroutinefunction(method) else run

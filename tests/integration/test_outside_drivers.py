@@ -1,0 +1,220 @@
+"""A write on a driver's own connection works as it does without Outlast, and raises an alarm unless it is declared."""
+
+import asyncio
+import inspect
+import sqlite3
+from contextlib import closing, nullcontext
+from unittest.mock import Mock
+
+import asyncmy
+import asyncpg
+import psycopg
+import pymysql
+import pytest
+from sqlalchemy import NullPool, create_engine, text
+
+from outlast import Operations, outside_branch
+from outlast.participants.calls import drivers, running
+from outlast.testing import rehearse
+from tests.support.mariadb_bench import bench as mariadb_bench
+from tests.support.postgres_bench import bench as postgres_bench
+from tests.support.roles import PAY, ROLES, run_as
+
+pytest_plugins = ["tests.support.postgres", "tests.support.mariadb_fixtures"]
+
+__all__ = ["mariadb_bench", "postgres_bench"]
+
+GIFT = "UPDATE account SET balance = balance + 1 WHERE name = 'bob'"
+READ = "SELECT balance FROM account WHERE name = 'bob'"
+
+
+@pytest.fixture
+def alarms(caplog, monkeypatch):
+    """Returns the alarms that were logged since its last call."""
+    monkeypatch.setattr(running, "ALARM_EVERY_S", 0.0)
+
+    def taken():
+        found = [message for message in caplog.messages if message.startswith("ALARM")]
+        caplog.clear()
+        return found
+
+    return taken
+
+
+def paying_and(run, sql, block=nullcontext):
+    async def work(branch):
+        await branch.execute(PAY)
+        with block():
+            await (run(sql) if inspect.iscoroutinefunction(run) else asyncio.to_thread(run, sql))
+
+    return work
+
+
+async def check(bench, alarms, library, run):
+    """run: executes a statement on another connection, and commits it."""
+    before = await bench.balance("ann")
+    assert await run_as(bench, "operation", paying_and(run, GIFT)) is None
+    (alarm,) = alarms()
+    assert f"wrote through a separate {library}" in alarm
+    assert await run_as(bench, "operation", paying_and(run, READ)) is None
+    assert await run_as(bench, "operation", paying_and(run, GIFT, outside_branch)) is None
+    assert await run_as(bench, "operation", paying_and(run, GIFT), undo_refused=True) is None
+    assert (alarms(), await bench.balance("ann")) == ([], before - 4)
+
+
+@pytest.mark.parametrize("method", ["execute", "fetch", "fetchval", "fetchrow"])
+async def test_an_asyncpg_pool(postgres_bench, alarms, method):
+    async with asyncpg.create_pool(postgres_bench.dsn, min_size=1) as pool:
+        await check(postgres_bench, alarms, "asyncpg", getattr(pool, method))
+    assert await postgres_bench.balance("bob") == 103
+
+
+async def test_asyncpg_copies_and_keyword_arguments(postgres_bench, alarms):
+    other = postgres_bench.other
+
+    async def copy(_sql):
+        await other.copy_records_to_table("account", records=[("dee", 5)])
+
+    async def many(sql):
+        await other.executemany(command=sql, args=[(), ()])
+
+    for run in (copy, many):
+        assert await run_as(postgres_bench, "operation", paying_and(run, GIFT)) is None
+        assert len(alarms()) == 1
+    assert (await postgres_bench.balance("dee"), await postgres_bench.balance("bob")) == (5, 102)
+    assert inspect.iscoroutinefunction(other.execute)
+
+
+async def test_psycopg(postgres_bench, alarms):
+    async with await psycopg.AsyncConnection.connect(postgres_bench.dsn, autocommit=True) as connection:
+        await check(postgres_bench, alarms, "psycopg", connection.execute)
+    with psycopg.connect(postgres_bench.dsn, autocommit=True) as connection:
+        await check(postgres_bench, alarms, "psycopg", connection.execute)
+    assert await postgres_bench.balance("bob") == 106
+
+
+async def test_a_write_through_sqlalchemy_is_reported_once(postgres_bench, alarms):
+    engine = create_engine(
+        "postgresql+psycopg://", creator=lambda: psycopg.connect(postgres_bench.dsn), poolclass=NullPool
+    )
+
+    def run(sql):
+        with engine.begin() as connection:
+            connection.execute(text(sql))
+
+    await check(postgres_bench, alarms, "SQLAlchemy engine", run)
+
+
+def options_of(bench):
+    return {"unix_socket": str(bench.socket), "user": "root", "autocommit": True}
+
+
+@pytest.mark.parametrize("library", ["pymysql", "MySQLdb"])
+async def test_synchronous_mysql_drivers(mariadb_bench, alarms, library):
+    driver = pymysql if library == "pymysql" else pytest.importorskip(library)
+    with driver.connect(**options_of(mariadb_bench), database=mariadb_bench.database) as connection:
+        await check(mariadb_bench, alarms, library, connection.cursor().execute)
+
+        def insert_many(sql):
+            connection.cursor().executemany(sql, [("dee", 5), ("eve", 6)])
+
+        work = paying_and(insert_many, "INSERT INTO account(name, balance) VALUES (%s, %s)")
+        assert await run_as(mariadb_bench, "operation", work) is None
+    assert len(alarms()) == 1
+    assert (await mariadb_bench.balance("bob"), await mariadb_bench.balance("eve")) == (103, 6)
+
+
+@pytest.mark.parametrize("library", ["asyncmy", "aiomysql"])
+async def test_async_mysql_drivers(mariadb_bench, alarms, library):
+    driver = asyncmy if library == "asyncmy" else pytest.importorskip(library)
+    async with driver.connect(**options_of(mariadb_bench), db=mariadb_bench.database) as connection:
+
+        async def run(sql):
+            async with connection.cursor() as cursor:
+                await cursor.execute(sql)
+
+        await check(mariadb_bench, alarms, library, run)
+    assert await mariadb_bench.balance("bob") == 103
+
+
+@pytest.fixture
+def gifts(tmp_path):
+    """The path of a second database, and a function that reads Bob's balance from it."""
+    with closing(sqlite3.connect(tmp_path / "gifts.db")) as database:
+        database.executescript("CREATE TABLE account(name, balance); INSERT INTO account VALUES ('bob', 100)")
+        yield tmp_path / "gifts.db", lambda: database.execute(READ).fetchall()[0][0]
+
+
+async def test_aiosqlite(postgres_bench, alarms, gifts):
+    path, balance = gifts
+    async with pytest.importorskip("aiosqlite").connect(path, isolation_level=None) as connection:
+
+        async def run(sql):
+            async with connection.execute(sql):
+                pass
+
+        await check(postgres_bench, alarms, "aiosqlite", run)
+    assert balance() == 103
+
+
+async def test_peewee(postgres_bench, alarms, gifts):
+    path, balance = gifts
+    database = pytest.importorskip("peewee").SqliteDatabase(path)
+
+    def run(sql):
+        with database:
+            database.execute_sql(sql)
+
+    await check(postgres_bench, alarms, "peewee", run)
+    assert balance() == 103
+
+
+async def test_every_kind_of_function_is_watched(postgres_bench, alarms):
+    for role in ROLES:
+        assert await run_as(postgres_bench, role, paying_and(postgres_bench.other.execute, GIFT)) is None
+        assert len(alarms()) == 1, role
+    await postgres_bench.other.execute(GIFT)  # as a view in the same process would
+    assert alarms() == []
+
+
+async def test_a_write_after_the_declared_block_is_reported(postgres_bench, alarms):
+    async def work(_branch):
+        with outside_branch():
+            await postgres_bench.other.execute(GIFT)
+        assert alarms() == []
+        await postgres_bench.other.execute(GIFT)
+
+    assert await run_as(postgres_bench, "operation", work) is None
+    assert len(alarms()) == 1
+
+
+def test_a_rehearsal_logs_the_write_and_passes(dsn, alarms, tmp_path):
+    operations = Operations()
+
+    @operations.operation
+    def note(branch):
+        branch.execute("INSERT INTO note VALUES (?)", (branch.idempotency_key,))
+        with psycopg.connect(dsn) as connection:
+            connection.execute("CREATE TEMPORARY TABLE audit()")
+
+    @note.undo
+    def erase(branch, done):
+        branch.execute("DELETE FROM note WHERE id = ?", (branch.idempotency_key,))
+
+    schema = "CREATE TABLE note(id TEXT PRIMARY KEY NOT NULL)"
+    with running.recorded_alarms() as recorded:
+        rehearse(tmp_path / "notes.db", operations, {"op": "note"}, first_schema=schema)
+    assert ["separate psycopg connection" in alarm for alarm in recorded] == [True]
+    assert alarms()
+
+
+def test_a_mocked_or_missing_method_is_left_alone(monkeypatch):
+    class Connection:
+        query = Mock()
+
+    monkeypatch.setattr(drivers, "Connection", Connection, raising=False)
+    monkeypatch.setattr(drivers, "_unwatched", {(drivers.__name__, "Connection"): ("query", "prepare")})
+    assert drivers.watch_drivers(Mock())
+    Connection().query(GIFT)
+    Connection.query.assert_called_once_with(GIFT)
+    assert not hasattr(Connection, "prepare")
