@@ -306,7 +306,7 @@ def status_lines(found: dict[str, Any]) -> Iterator[str]:
         yield "this cluster is waiting for a backup to be restored: outlast restore FILE"
         return
     if not found["open"]:
-        yield f"no reconciliation is in progress; settled under the current leader: {settled}"
+        yield f"nothing is left to reconcile; settled under the current leader: {settled}"
         return
     yield (
         f"reconciling: {found['undecided']} undecided, {found['prepared']} prepared at participants; settled: {settled}"

@@ -30,10 +30,10 @@ def objection(found: str, question: str) -> str | None:
     return None if sys.stdin.readline().strip().lower() in ("y", "yes") else ""
 
 
-def some(names: Iterable[str]) -> str:
-    """The first few names, separated by commas."""
+def some(names: Iterable[str], *, separator: str = ", ") -> str:
+    """The first few names, followed by an ellipsis if there are more."""
     first = [*islice(names, _NAMED + 1)]
-    return ", ".join(first[:_NAMED]) + (", ..." if len(first) > _NAMED else "")
+    return separator.join(first[:_NAMED]) + (f"{separator}..." if len(first) > _NAMED else "")
 
 
 async def apply_to_all(
@@ -52,20 +52,21 @@ async def apply_to_all(
     """
     ends = dict.fromkeys(gids, "unanswered")
     left = deque(ends)
-    heard, trouble = 0, ""
+    troubles: dict[str, str] = {}
+    heard = 0
 
     async def work() -> None:
-        nonlocal heard, trouble
+        nonlocal heard
         while left:
             gid, before = left.popleft(), heard
             try:
                 ends[gid] = await action(gid)
             except Refusal as refusal:
                 answer = refusal.args[0]
-                trouble = f" ({answer.trouble})"
+                troubles[gid] = answer.trouble
                 ends[gid] = "unanswered" if answer.status in (429, 503) else "refused"
             except Unreachable as error:
-                trouble = f" ({error})"
+                troubles[gid] = str(error)
             heard += ends[gid] != "unanswered"
             if heard == before:
                 left.clear()  # the cluster is not responding, so the remaining requests would fail too
@@ -82,5 +83,11 @@ async def apply_to_all(
                 for result, (description, status) in results.items()
                 if found[result]
             ]
-            print(("; ".join(told) or if_none) + trouble)
+            print(("; ".join(told) or if_none) + _causes(troubles.values()))
     return max((results[end][1] for end in ends.values()), default=OK)
+
+
+def _causes(troubles: Iterable[str]) -> str:
+    """The first few distinct errors in parentheses, or nothing if there were none."""
+    distinct = some(dict.fromkeys(troubles), separator="; ")
+    return f" ({distinct})" if distinct else ""

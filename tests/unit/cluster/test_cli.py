@@ -765,7 +765,7 @@ async def test_aborting_many_reports_each_result(
     assert status == 3
     assert stdout == (
         "1 cancelled; 1 already committed: c-1-1; 1 refused: c-1-3; 1 not cancelled yet, because the pivot may be "
-        "done: c-1-2; 3 unanswered (run this again): c-1-4, c-1-5, c-1-6 (busy)\n"
+        "done: c-1-2; 3 unanswered (run this again): c-1-4, c-1-5, c-1-6 (there is no c-1-3; busy)\n"
     )
     fake[0].answers = [aborted, (200, TXN)]
     status, stdout, _ = await tx("abort", *gids[:2], "--json")
