@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from outlast.coordinator.client import Branch, Client, Interface, OutcomeUnknown, Saga, TransactionAborted
     from outlast.coordinator.client.sync import SyncClient
     from outlast.coordinator.telemetry.tracing import trace_headers
-    from outlast.participants.calls.outside_writes import outside_branch
+    from outlast.participants.calls.intended_writes import outside_branch
     from outlast.participants.operations import EventKey, Operations, Refuse, Started
     from outlast.participants.server import MountedParticipant
 
@@ -49,9 +49,9 @@ def __getattr__(name: str) -> Any:
 
         return server.MountedParticipant
     if name == "outside_branch":
-        from outlast.participants.calls import outside_writes
+        from outlast.participants.calls import intended_writes
 
-        return outside_writes.outside_branch
+        return intended_writes.outside_branch
     if name == "trace_headers":
         from outlast.coordinator.telemetry import tracing
 

@@ -118,4 +118,6 @@ class _Json(logging.Formatter):
             line["gid"] = gid
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
+        if record.stack_info:
+            line["stack"] = record.stack_info
         return json.dumps(line)

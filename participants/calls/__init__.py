@@ -27,6 +27,7 @@
     dropped_generators   waits for the cleanup of an async generator that was dropped inside a block
     commit_hooks         runs callbacks after a function's transaction has committed
     outside_writes       sees writes that bypass the branch
+    intended_writes      `outside_branch`, which declares such writes as intended
     drivers              reports the statements on a database driver's own connections
     write_recognition    tells from the text of a statement whether it writes
 

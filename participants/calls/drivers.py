@@ -27,14 +27,22 @@ _unwatched: Final[dict[tuple[str, str], tuple[str, ...]]] = {
     ("aiosqlite", "Cursor"): ("execute", "executemany", "executescript"),
     ("asyncmy", "Connection"): ("prepare", "query"),
     ("asyncpg", "Connection"): (
+        "cursor",
         "execute",
         "executemany",
         "fetch",
         "fetchmany",
         "fetchrow",
         "fetchval",
-        "prepare",
         *_COPIES,
+    ),
+    ("asyncpg.prepared_stmt", "PreparedStatement"): (
+        "cursor",
+        "executemany",
+        "fetch",
+        "fetchmany",
+        "fetchrow",
+        "fetchval",
     ),
     ("MySQLdb.connections", "Connection"): ("query",),
     ("peewee", "Database"): ("execute_sql",),
@@ -55,23 +63,33 @@ def mark_as_own(connection: object) -> None:
 def watch_drivers(observe: Observer) -> bool:
     """Starts to watch the drivers that were imported since the last call. Returns whether there were any."""
     found = False
-    for module, name in list(_unwatched):
+    for (module, name), methods in list(_unwatched.items()):
         owner = getattr(sys.modules.get(module), name, None)
         if not isinstance(owner, type):
             continue
+        # A test's patch would take the wrapper with it when it ends, so wait until then.
+        if any(_is_mock(getattr_static(owner, method, None)) for method in methods):
+            continue
         found = True
         for method in _unwatched.pop((module, name), ()):  # another thread may have been faster
-            # The method may be missing in this version, or a test may have replaced it with a mock.
-            if hasattr(type(getattr_static(owner, method, None)), "__get__"):
-                wrap_method(owner, method, partial(_observed, module.partition(".")[0], method, observe))
+            if hasattr(owner, method):  # older versions lack some
+                wrap_method(owner, method, partial(_observed, module, method, observe))
     return found
 
 
-def _observed(library: str, name: str, observe: Observer, method: Method) -> Method:
-    def report(owner: object, arguments: tuple[Any, ...], options: dict[str, Any]) -> None:
-        if owner in _own:
+def _is_mock(method: object) -> bool:
+    return hasattr(method, "assert_called")
+
+
+def _observed(module: str, name: str, observe: Observer, method: Method) -> Method:
+    library, is_statement = module.partition(".")[0], module == "asyncpg.prepared_stmt"
+
+    def report(owner: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> None:
+        if (owner._connection if is_statement else owner) in _own:  # noqa: SLF001
             return
-        if name in _COPIES:
+        if is_statement:
+            observe(library, owner.get_query())
+        elif name in _COPIES:
             observe(library, "COPY FROM")
         elif arguments:
             observe(library, arguments[0])

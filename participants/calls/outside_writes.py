@@ -13,15 +13,15 @@ once the operation has returned: such a thread may be a worker that serves other
 import concurrent.futures
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from functools import cache, wraps
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from .drivers import watch_drivers
+from .intended_writes import is_intended
 from .patching import Method, wrap_method
 from .running import OutsideWrites, RunningCall, current_call
 from .write_recognition import is_write
@@ -30,6 +30,8 @@ _DRIVER_METHODS: Final = frozenset({"copy", "copy_expert", "copy_from", "execute
 """Methods that can write, and that Django's cursor passes on to the driver's."""
 
 _CONSEQUENCE: Final = "which commits outside the branch, so the write survives an abort and runs again on a retry"
+
+_USE_THE_BRANCH: Final = "Use branch.execute() or branch.session()"
 
 _IF_INTENDED: Final = "If the write is intended, make it idempotent, and put it in `with outlast.outside_branch():`"
 
@@ -40,22 +42,6 @@ _started_by: Final[WeakKeyDictionary[threading.Thread, RunningCall]] = WeakKeyDi
 """The call that started each thread, except for the threads of pools."""
 
 _submitting: Final = ContextVar("submitting", default=False)
-
-_is_intended: Final = ContextVar("outlast_outside_branch", default=False)
-
-
-@contextmanager
-def outside_branch() -> Iterator[None]:
-    """Declares that the writes in this `with` block are meant to commit on their own, on another connection.
-
-    The participant neither refuses nor reports them. They survive an abort, and run again if the function is retried,
-    so they must be idempotent. Statements on the branch itself are not affected.
-    """
-    token = _is_intended.set(True)
-    try:
-        yield
-    finally:
-        _is_intended.reset(token)
 
 
 def watch_libraries() -> None:
@@ -73,7 +59,7 @@ def _watched_call() -> RunningCall | None:
     if call is None and _started_by:
         call = _started_by.get(threading.current_thread())
         call = None if call is None or call.over else call
-    return None if call is None or call.writes is OutsideWrites.DECLARED or _is_intended.get() else call
+    return None if call is None or call.writes is OutsideWrites.DECLARED or is_intended.get() else call
 
 
 @cache
@@ -89,7 +75,7 @@ def _linking_threads(start: Method) -> Method:
         current_call.set(None)
         _submitted_by.set(None)
         _submitting.set(False)
-        _is_intended.set(False)
+        is_intended.set(False)
         start(thread)
 
     @wraps(start)
@@ -166,26 +152,43 @@ def _watch_django() -> None:
 
 
 def _check_django(cursor: Any, method: str, sql: object) -> None:
+    if hasattr(cursor.db, "outlast_branch"):
+        if is_intended.get() and _writes(method, sql):
+            _reject_write_in_branch(cursor.db.alias)
+        return
     call = _watched_call()
-    if call is None or hasattr(cursor.db, "outlast_branch"):
+    if call is None or not _writes(method, sql):
         return
-    if not (method in ("callproc", "copy_from") or is_write(sql)):
-        return
-    call.wrote_outside = True
     through = f"through Django's connection {cursor.db.alias!r}"
     advice = f"Only a function of outlast.django.Service(using={cursor.db.alias!r}) may do so, in its own thread"
     if call.over and call.failed:
         raise RuntimeError(f"{call.name} has failed or exceeded its time limit, so it may not write {through}")
-    if call.over:
-        call.alarm(f"left a task or thread that wrote {through} later, {_CONSEQUENCE}")
-    elif call.writes is OutsideWrites.ALARMED or current_call.get() is None:
+    if call.over or call.writes is OutsideWrites.ALARMED or current_call.get() is None:
         # Another thread is not refused: it may be background work of a step that will return Started.
-        call.alarm(f"wrote {through}, {_CONSEQUENCE}. {advice}")
+        _alarm(call, through, advice)
     else:
         raise call.fail(
             "outside_write",
             f"tried to write {through}, {_CONSEQUENCE}. {advice}. {_IF_INTENDED}",
         )
+
+
+def _writes(method: str, sql: object) -> bool:
+    return method in ("callproc", "copy_from") or is_write(sql)
+
+
+def _reject_write_in_branch(alias: str) -> None:
+    """In a service, the ORM uses the branch implicitly, so `outside_branch` would seem to take a write out of it."""
+    call = current_call.get()
+    if call is None:
+        return
+    what = (
+        f"wrote to its own database {alias!r} in an outside_branch() block, but that connection is the branch, so the"
+        " write is rolled back with it. For a write that survives an abort, use a second alias in DATABASES"
+    )
+    if call.writes is OutsideWrites.REFUSED:
+        raise call.fail("not_allowed", what)
+    call.alarm(what, with_stack=True)
 
 
 @cache
@@ -198,11 +201,7 @@ def _watch_sqlalchemy() -> None:
     def check(connection: Any, _cursor: object, sql: str, *_more: object) -> None:
         call = _watched_call()
         if call is not None and not _is_branch(connection) and is_write(sql):
-            call.wrote_outside = True
-            call.alarm(
-                f"wrote through a separate SQLAlchemy engine, {_CONSEQUENCE}. Use branch.session() or branch.execute()."
-                f" {_IF_INTENDED}"
-            )
+            _alarm(call, "through a separate SQLAlchemy engine", _USE_THE_BRANCH)
 
     event.listen(Engine, "before_cursor_execute", check)
 
@@ -214,12 +213,18 @@ def _is_branch(connection: Any) -> bool:
 
 def _check_driver(library: str, sql: object) -> None:
     call = _watched_call()
-    if call is None or call.wrote_outside or not is_write(sql):
-        return
+    if call is not None and not call.wrote_outside and is_write(sql):
+        # A rehearsal of such a function passes in version 0.2.0, and the write may be intended.
+        _alarm(call, f"through a separate {library} connection", _USE_THE_BRANCH, fails_rehearsal=False)
+
+
+def _alarm(call: RunningCall, through: str, advice: str, *, fails_rehearsal: bool = True) -> None:
     call.wrote_outside = True
-    # A rehearsal of such a function passes in version 0.2.0, and the write may be intended.
-    call.alarm(
-        f"wrote through a separate {library} connection, {_CONSEQUENCE}. Use branch.execute() or branch.session()."
-        f" {_IF_INTENDED}",
-        fails_rehearsal=False,
-    )
+    if call.over:
+        what = (
+            f"left a task or thread that wrote {through} later, {_CONSEQUENCE}. If it is a worker that serves other"
+            " code too, start it when your application starts"
+        )
+    else:
+        what = f"wrote {through}, {_CONSEQUENCE}. {advice}"
+    call.alarm(f"{what}. {_IF_INTENDED}", fails_rehearsal=fails_rehearsal, with_stack=True)

@@ -112,22 +112,25 @@ class RunningCall:
             _log.error("%s fails: %s", _named(self.branch), refusal.reason)
         return refusal
 
-    def alarm(self, what: str, *, is_loss: bool = False, fails_rehearsal: bool = True) -> None:
+    def alarm(
+        self, what: str, *, is_loss: bool = False, fails_rehearsal: bool = True, with_stack: bool = False
+    ) -> None:
         """Like `log_alarm`, and also reports the mistake to the open `recorded_alarms` blocks."""
         for recording, is_rehearsal in list(_recordings.values()):
             if (fails_rehearsal or not is_rehearsal) and f"{self.name} {what}" not in recording:
                 recording.append(f"{self.name} {what}")
-        self.log_alarm(what, is_loss=is_loss)
+        self.log_alarm(what, is_loss=is_loss, with_stack=with_stack)
 
-    def log_alarm(self, what: str, *, is_loss: bool = False) -> None:
+    def log_alarm(self, what: str, *, is_loss: bool = False, with_stack: bool = False) -> None:
         """Logs an alarm about a mistake that does not fail the call. what: continues the function's name.
 
         is_loss: work may be missing from this branch, so the log names it even if the alarm is a repeat.
+        with_stack: the application's faulty code is running, so the stack shows where it is.
         """
         now_s, last_s = time.monotonic(), _alarmed_s.get((self.name, what))
         if last_s is None or now_s - last_s >= ALARM_EVERY_S:
             _alarmed_s[self.name, what] = now_s
-            _log.error("ALARM: in %s, %s %s", _named(self.branch), self.name, what)
+            _log.error("ALARM: in %s, %s %s", _named(self.branch), self.name, what, stack_info=with_stack)
         elif is_loss:
             _log.warning("%s may be missing work too: see the last alarm about %s", _named(self.branch), self.name)
 

@@ -8,6 +8,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 from ..events.event import Delay, Key, Publishes
 from ..manager import BranchId
 from .bridge import Bridge
+from .intended_writes import is_intended, outside_branch
 from .tracking import TrackedSyncBlock
 
 _B = TypeVar("_B", bound=Publishes)
@@ -49,7 +50,13 @@ class SyncBranch(Generic[_B]):
         self, function: Callable[Concatenate[_B, _P], Awaitable[_T]], /, *arguments: _P.args, **options: _P.kwargs
     ) -> _T:
         """Awaits `function(async_branch, ...)` on the event loop, and returns its result. For reusing async helpers."""
-        return self._bridge.run(partial(function, self.async_branch, *arguments, **options))
+        work = partial(function, self.async_branch, *arguments, **options)
+
+        async def intended() -> _T:
+            with outside_branch():  # the task that runs the helper does not have this thread's context
+                return await work()
+
+        return self._bridge.run(intended if is_intended.get() else work)
 
     def _statement(self, method: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:
         if self._bridge.on_loop:

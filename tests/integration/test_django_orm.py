@@ -20,7 +20,7 @@ from django.db import DatabaseError, IntegrityError, connections, models, router
 from django.db.backends.signals import connection_created
 from django.db.models import F
 
-from outlast import Saga, SyncClient
+from outlast import Saga, SyncClient, outside_branch
 from outlast.cluster.local.ports import free_ports
 from outlast.coordinator.protocol.messages import Abort, Acked, Commit, Do, Done, Prepare, Prepared, Refused, Undo
 from outlast.participants.django.service import Service
@@ -379,6 +379,16 @@ async def test_a_write_that_a_router_sends_elsewhere_is_refused(box, databases, 
     assert box.orders() == []
     assert (await box.step(book, pay=False)).result == b"0"
     assert box.orders() == ["a"]
+
+
+@on("postgres", "sqlite")
+async def test_outside_branch_does_not_pretend_to_take_a_write_out_of_the_branch(box):
+    def audit(branch) -> None:
+        with outside_branch():
+            box.tickets.create(show_id=1, order="a")
+
+    assert (await box.step(audit)).reason.startswith("not_allowed: audit wrote to its own database")
+    assert box.orders() == []
 
 
 @on("postgres")

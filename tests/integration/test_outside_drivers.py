@@ -4,7 +4,7 @@ import asyncio
 import inspect
 import sqlite3
 from contextlib import closing, nullcontext
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import asyncmy
 import asyncpg
@@ -14,7 +14,9 @@ import pytest
 from sqlalchemy import NullPool, create_engine, text
 
 from outlast import Operations, outside_branch
+from outlast.coordinator.protocol.messages import ReadOnly
 from outlast.participants.calls import drivers, running
+from outlast.participants.postgres import SyncPostgresBranch
 from outlast.testing import rehearse
 from tests.support.mariadb_bench import bench as mariadb_bench
 from tests.support.postgres_bench import bench as postgres_bench
@@ -69,7 +71,7 @@ async def test_an_asyncpg_pool(postgres_bench, alarms, method):
     assert await postgres_bench.balance("bob") == 103
 
 
-async def test_asyncpg_copies_and_keyword_arguments(postgres_bench, alarms):
+async def test_other_ways_to_write_with_asyncpg(postgres_bench, alarms):
     other = postgres_bench.other
 
     async def copy(_sql):
@@ -78,10 +80,19 @@ async def test_asyncpg_copies_and_keyword_arguments(postgres_bench, alarms):
     async def many(sql):
         await other.executemany(command=sql, args=[(), ()])
 
-    for run in (copy, many):
+    statement = await other.prepare(GIFT)
+
+    async def prepared(_sql):
+        await statement.fetch()
+
+    async def cursor(sql):
+        async with other.transaction():
+            assert [row async for row in other.cursor(f"{sql} RETURNING name")] == [("bob",)]
+
+    for run in (copy, many, prepared, cursor):
         assert await run_as(postgres_bench, "operation", paying_and(run, GIFT)) is None
         assert len(alarms()) == 1
-    assert (await postgres_bench.balance("dee"), await postgres_bench.balance("bob")) == (5, 102)
+    assert (await postgres_bench.balance("dee"), await postgres_bench.balance("bob")) == (5, 104)
     assert inspect.iscoroutinefunction(other.execute)
 
 
@@ -188,6 +199,59 @@ async def test_a_write_after_the_declared_block_is_reported(postgres_bench, alar
     assert len(alarms()) == 1
 
 
+async def test_every_form_of_the_declaration_works(postgres_bench, alarms):
+    async def give(_branch=None):
+        await postgres_bench.other.execute(GIFT)
+
+    async def with_async_block(_branch):
+        async with outside_branch():
+            await give()
+
+    @outside_branch()
+    async def decorated(_branch):
+        await give()
+
+    def plain(branch: SyncPostgresBranch):
+        with outside_branch():
+            branch.run(give)
+
+    @outside_branch()
+    def plain_and_decorated(branch: SyncPostgresBranch):
+        branch.run(give)
+
+    for function in (with_async_block, decorated, plain, plain_and_decorated):
+        operations = Operations()
+        operations.operation("work")(function)
+        await postgres_bench.restart(operations)
+        assert isinstance(await postgres_bench.prepare(postgres_bench.gid(), op="work"), ReadOnly)
+    assert (await postgres_bench.balance("bob"), alarms()) == (104, [])
+
+
+async def test_a_worker_that_an_operation_has_started_is_named_as_the_cause(postgres_bench, alarms, caplog):
+    jobs, workers = asyncio.Queue(), []
+
+    async def serve():
+        await postgres_bench.other.execute(await jobs.get())
+
+    async def work(_branch):
+        workers.append(asyncio.create_task(serve()))
+
+    assert await run_as(postgres_bench, "operation", work) is None
+    jobs.put_nowait(GIFT)
+    await workers[0]
+    assert "in serve" in caplog.records[-1].stack_info
+    (alarm,) = alarms()
+    assert "left a task or thread that wrote through a separate asyncpg connection later" in alarm
+
+
+async def test_a_prepared_statement_of_the_branch_raises_no_alarm(postgres_bench, alarms):
+    async def work(branch):
+        await (await branch.connection.prepare(PAY)).fetch()
+
+    assert await run_as(postgres_bench, "operation", work) is None
+    assert (await postgres_bench.balance("ann"), alarms()) == (99, [])
+
+
 def test_a_rehearsal_logs_the_write_and_passes(dsn, alarms, tmp_path):
     operations = Operations()
 
@@ -208,13 +272,17 @@ def test_a_rehearsal_logs_the_write_and_passes(dsn, alarms, tmp_path):
     assert alarms()
 
 
-def test_a_mocked_or_missing_method_is_left_alone(monkeypatch):
+@pytest.mark.parametrize("autospec", [None, True])
+def test_a_mocked_method_is_watched_once_the_patch_has_ended(monkeypatch, autospec):
     class Connection:
-        query = Mock()
+        def query(self, sql):
+            return sql
 
     monkeypatch.setattr(drivers, "Connection", Connection, raising=False)
-    monkeypatch.setattr(drivers, "_unwatched", {(drivers.__name__, "Connection"): ("query", "prepare")})
-    assert drivers.watch_drivers(Mock())
-    Connection().query(GIFT)
-    Connection.query.assert_called_once_with(GIFT)
-    assert not hasattr(Connection, "prepare")
+    monkeypatch.setattr(drivers, "_unwatched", {(drivers.__name__, "Connection"): ("query", "missing")})
+    observe = Mock()
+    with patch.object(Connection, "query", autospec=autospec):
+        assert not drivers.watch_drivers(observe)
+    assert drivers.watch_drivers(observe)
+    assert Connection().query(GIFT) == GIFT
+    observe.assert_called_once_with("outlast", GIFT)

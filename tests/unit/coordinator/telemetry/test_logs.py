@@ -15,7 +15,7 @@ logging.getLogger("outlast.shop").warning("branch %s of %s waits", "stock", "my-
 try:
     {}["a key"]
 except KeyError:
-    logging.getLogger("outlast.shop").exception("2026-12-24: utf-8 of host-1.example")
+    logging.getLogger("outlast.shop").exception("2026-12-24: utf-8 of host-1.example", stack_info=True)
 """
 
 
@@ -38,6 +38,7 @@ def test_json_logs_have_the_fields_that_collectors_expect():
     assert "gid" not in failed
     assert failed["exception"].startswith("Traceback")
     assert failed["exception"].endswith("KeyError: 'a key'")
+    assert failed["stack"].startswith("Stack (most recent call last)")
 
 
 def test_messages_below_the_log_level_are_omitted():
