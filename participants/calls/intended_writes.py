@@ -1,28 +1,20 @@
 """`outside_branch`, with which a function declares that it writes through another connection on purpose."""
 
-from collections.abc import Callable
-from contextvars import ContextVar, Token
-from functools import wraps
-from inspect import iscoroutinefunction
-from typing import Any, Final, TypeVar, cast
+from contextvars import ContextVar
+from typing import Final, NoReturn
 
-_F = TypeVar("_F", bound=Callable[..., Any])
-
-is_intended: Final = ContextVar("outlast_outside_branch", default=False)
-"""Whether the running code is in an `outside_branch` block."""
+outside_blocks: Final = ContextVar("outlast_outside_blocks", default=0)
+"""The number of `outside_branch` blocks that the running code is in."""
 
 
 class _Block:
-    """What `outside_branch` returns."""
-
-    def __init__(self) -> None:
-        self._tokens: list[Token[bool]] = []
+    """What `outside_branch` returns. It has no state, so several tasks can share one."""
 
     def __enter__(self) -> None:
-        self._tokens.append(is_intended.set(True))
+        outside_blocks.set(outside_blocks.get() + 1)
 
     def __exit__(self, *_error: object) -> None:
-        is_intended.reset(self._tokens.pop())
+        outside_blocks.set(max(0, outside_blocks.get() - 1))  # another task may be closing an abandoned generator
 
     async def __aenter__(self) -> None:
         self.__enter__()
@@ -30,22 +22,13 @@ class _Block:
     async def __aexit__(self, *_error: object) -> None:
         self.__exit__()
 
-    def __call__(self, function: _F) -> _F:
-        @wraps(function)
-        def run(*arguments: Any, **options: Any) -> Any:
-            with _Block():
-                return function(*arguments, **options)
-
-        @wraps(function)
-        async def run_async(*arguments: Any, **options: Any) -> Any:
-            with _Block():
-                return await function(*arguments, **options)
-
-        return cast("_F", run_async if iscoroutinefunction(function) else run)
+    def __call__(self, _function: object) -> NoReturn:
+        # A wrapper would hide the function's code from the checks of background tasks, and would exempt too much.
+        raise TypeError("outside_branch() is not a decorator: put only the intended writes in `with outside_branch():`")
 
 
 def outside_branch() -> _Block:
-    """Declares that writes through other connections are intended. Use it in `with` or `async with`, or as a decorator.
+    """Declares that the writes through other connections in this `with` or `async with` block are intended.
 
     The participant neither refuses nor reports those writes. They survive an abort, and run again if the function is
     retried, so they must be idempotent. This opens no connection: statements on `branch` stay in the branch.

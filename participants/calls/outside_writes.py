@@ -21,7 +21,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from .drivers import watch_drivers
-from .intended_writes import is_intended
+from .intended_writes import outside_blocks
 from .patching import Method, wrap_method
 from .running import OutsideWrites, RunningCall, current_call
 from .write_recognition import is_write
@@ -59,7 +59,7 @@ def _watched_call() -> RunningCall | None:
     if call is None and _started_by:
         call = _started_by.get(threading.current_thread())
         call = None if call is None or call.over else call
-    return None if call is None or call.writes is OutsideWrites.DECLARED or is_intended.get() else call
+    return None if call is None or call.writes is OutsideWrites.DECLARED or outside_blocks.get() else call
 
 
 @cache
@@ -75,7 +75,7 @@ def _linking_threads(start: Method) -> Method:
         current_call.set(None)
         _submitted_by.set(None)
         _submitting.set(False)
-        is_intended.set(False)
+        outside_blocks.set(0)
         start(thread)
 
     @wraps(start)
@@ -153,7 +153,7 @@ def _watch_django() -> None:
 
 def _check_django(cursor: Any, method: str, sql: object) -> None:
     if hasattr(cursor.db, "outlast_branch"):
-        if is_intended.get() and _writes(method, sql):
+        if outside_blocks.get() and _writes(method, sql):
             _reject_write_in_branch(cursor.db.alias)
         return
     call = _watched_call()
@@ -184,7 +184,8 @@ def _reject_write_in_branch(alias: str) -> None:
         return
     what = (
         f"wrote to its own database {alias!r} in an outside_branch() block, but that connection is the branch, so the"
-        " write is rolled back with it. For a write that survives an abort, use a second alias in DATABASES"
+        " write is rolled back with it. Move the write out of the block, or, if it must survive an abort, use a second"
+        " alias in DATABASES"
     )
     if call.writes is OutsideWrites.REFUSED:
         raise call.fail("not_allowed", what)

@@ -8,7 +8,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 from ..events.event import Delay, Key, Publishes
 from ..manager import BranchId
 from .bridge import Bridge
-from .intended_writes import is_intended, outside_branch
+from .intended_writes import outside_blocks, outside_branch
 from .tracking import TrackedSyncBlock
 
 _B = TypeVar("_B", bound=Publishes)
@@ -56,7 +56,7 @@ class SyncBranch(Generic[_B]):
             with outside_branch():  # the task that runs the helper does not have this thread's context
                 return await work()
 
-        return self._bridge.run(intended if is_intended.get() else work)
+        return self._bridge.run(intended if outside_blocks.get() else work)
 
     def _statement(self, method: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:
         if self._bridge.on_loop:

@@ -207,24 +207,37 @@ async def test_every_form_of_the_declaration_works(postgres_bench, alarms):
         async with outside_branch():
             await give()
 
-    @outside_branch()
-    async def decorated(_branch):
-        await give()
+    async def shared_by_tasks(_branch):
+        block, both = outside_branch(), asyncio.Barrier(2)
+
+        async def enter(then):
+            async with block:
+                await both.wait()
+                await then()
+
+        await asyncio.gather(enter(lambda: asyncio.sleep(0)), enter(give))
+
+    async def nested(_branch):
+        with outside_branch():
+            with outside_branch():
+                pass
+            await give()
 
     def plain(branch: SyncPostgresBranch):
         with outside_branch():
             branch.run(give)
 
-    @outside_branch()
-    def plain_and_decorated(branch: SyncPostgresBranch):
-        branch.run(give)
-
-    for function in (with_async_block, decorated, plain, plain_and_decorated):
+    for function in (with_async_block, shared_by_tasks, nested, plain):
         operations = Operations()
         operations.operation("work")(function)
         await postgres_bench.restart(operations)
         assert isinstance(await postgres_bench.prepare(postgres_bench.gid(), op="work"), ReadOnly)
     assert (await postgres_bench.balance("bob"), alarms()) == (104, [])
+
+
+def test_the_declaration_is_not_a_decorator():
+    with pytest.raises(TypeError, match="not a decorator"):
+        outside_branch()(print)
 
 
 async def test_a_worker_that_an_operation_has_started_is_named_as_the_cause(postgres_bench, alarms, caplog):
