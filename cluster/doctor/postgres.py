@@ -146,6 +146,7 @@ async def look(where: str, dsn: str) -> PostgresFacts:
         from outlast.participants.postgres.checks import require_postgres
         from outlast.participants.postgres.dial import Dialer, said
         from outlast.participants.postgres.dsn import address_of
+        from outlast.participants.postgres.pool import LOST
     except ModuleNotFoundError:
         facts.trouble = DRIVER_MISSING
         return facts
@@ -163,7 +164,7 @@ async def look(where: str, dsn: str) -> PostgresFacts:
             await _read(connection, facts)
     except Misconfigured as error:
         facts.trouble = str(error)
-    except (asyncpg.PostgresError, asyncpg.InterfaceError, OSError, TimeoutError) as error:
+    except (asyncpg.PostgresError, *LOST) as error:
         facts.trouble = said(error)
     finally:
         connection.terminate()

@@ -28,6 +28,7 @@ from ..enlisted import Enlisted
 from .deadline import ANY_TIMEOUT_QUERY, TIMEOUTS_QUERY, limit_statements, no_timeouts
 from .errors import ENDED_IN_BLOCK, explain_missing_tables
 from .names import marker_statement, transaction_name
+from .pool import LOST
 
 _log = logging.getLogger(__name__)
 
@@ -157,7 +158,7 @@ class PostgresWork(Enlisted):
     timeouts_ms: the session's own timeouts, or None if the branch already has its time limit.
     """
 
-    _ERRORS = (asyncpg.PostgresError, asyncpg.InterfaceError)
+    _ERRORS = (asyncpg.PostgresError, *LOST)
 
     def __init__(
         self, connection: Any, transaction: Any, pool: Any, statement: str, timeouts_ms: Sequence[int | None] | None

@@ -24,7 +24,10 @@ LOST: Final = (
     OSError,
     TimeoutError,
 )
-"""The connection is gone, or no longer to be trusted."""
+"""The connection is gone, or no longer to be trusted.
+
+asyncpg raises `InternalClientError` if the server has announced the end of a session, and has yet to close the socket.
+"""
 
 
 _LOOK_S: Final = 0.5

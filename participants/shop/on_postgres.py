@@ -8,6 +8,7 @@ import asyncpg
 from ..manager import InDoubt, Unavailable
 from ..postgres.manager import PostgresBranch, PostgresManager
 from ..postgres.names import PREFIX, branch_of
+from ..postgres.pool import LOST
 from .by_events import with_events
 from .on_server import NEWER, RESERVED, ServerKind, gids_of, operations_on, tables_of
 
@@ -48,7 +49,7 @@ class _Manager(PostgresManager):
         found = await super().open()
         try:
             await _fill(self._dsn, self._service, "", ())
-        except (asyncpg.PostgresError, asyncpg.InterfaceError, OSError, TimeoutError) as error:
+        except (asyncpg.PostgresError, *LOST) as error:
             raise Unavailable(f"could not create the shop's tables: {error}") from error
         return found
 

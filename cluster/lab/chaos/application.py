@@ -28,6 +28,7 @@ import asyncpg
 from outlast.coordinator.client import Client, ClientError
 from outlast.participants.postgres.application import Postgres, PostgresWork
 from outlast.participants.postgres.names import PREFIX
+from outlast.participants.postgres.pool import LOST
 from outlast.participants.shop.shop_service import kind_of
 
 from ...local.process import Process
@@ -156,14 +157,7 @@ class Application:
                     await connection.execute(ENTER, key, tx.gid, other, -cents)
                 if rng.random() < _CHANGES_MIND:
                     raise _ChangedMind
-        except (
-            ClientError,
-            asyncpg.PostgresError,
-            asyncpg.InterfaceError,
-            OSError,
-            TimeoutError,
-            _ChangedMind,
-        ) as error:
+        except (ClientError, asyncpg.PostgresError, *LOST, _ChangedMind) as error:
             detail: str | None = f"{type(error).__name__}: {error}"[:200]
         else:
             detail = None
@@ -187,7 +181,7 @@ async def _pool(dsn: str) -> Any:
                 command_timeout=_COMMAND_S,
                 server_settings={"lock_timeout": "2000"},
             )
-        except (asyncpg.PostgresError, OSError, TimeoutError):
+        except (asyncpg.PostgresError, *LOST):
             await asyncio.sleep(0.2)
 
 

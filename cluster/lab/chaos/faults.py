@@ -455,7 +455,7 @@ class FaultInjector:
         try:
             await connection.execute("SELECT pg_switch_wal()")
             await connection.execute("SELECT pg_current_xact_id()")
-        except (asyncpg.PostgresError, asyncpg.InterfaceError, OSError) as error:
+        except (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError) as error:
             self._history.note("note", text=f"fault {fault.number}: PostgreSQL says {error}")
         finally:
             connection.terminate()

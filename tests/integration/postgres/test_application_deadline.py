@@ -1,12 +1,15 @@
 """PostgreSQL enforces the deadline of an application's branch, whatever timeouts the session has."""
 
+import asyncio
 from contextlib import suppress
+from pathlib import Path
 
 import asyncpg
 import pytest
 
 from outlast.participants.postgres.application import Postgres
 from tests.support.postgres_bank import bank
+from tests.support.socket_before import SocketBefore
 
 pytest_plugins = ["tests.support.postgres"]
 
@@ -63,6 +66,45 @@ async def test_an_idle_branch_loses_its_locks(bank, own_timeout, after_an_error)
     await bank.over()
     await work.close()
     assert connection.is_closed()
+
+
+class SlowToClose(SocketBefore):
+    """When the server first ends a session, passes on its last message, and leaves the client's socket open."""
+
+    def __init__(self, server):
+        super().__init__(server)
+        self.server_closed = asyncio.Event()
+
+    async def _serve(self, reader, writer, up_reader, up_writer):
+        async def forward(source, target):
+            with suppress(ConnectionError):
+                while data := await source.read(65536):
+                    target.write(data)
+                    await target.drain()
+
+        async def answer():
+            await forward(up_reader, writer)
+            if self.server_closed.is_set():
+                writer.close()
+            self.server_closed.set()
+
+        await asyncio.gather(forward(reader, up_writer), answer())
+
+
+async def test_a_branch_closes_while_the_server_is_ending_its_session(bank):
+    folder = Path(bank.dsn.partition("host=")[2].partition("&")[0])
+    async with (
+        SlowToClose(folder / ".s.PGSQL.5432") as proxy,
+        asyncpg.create_pool(bank.dsn, host=str(proxy.path.parent), min_size=0, max_size=1) as pool,
+    ):
+        work = await in_one_step(pool, 60)
+        await bank.take(work.connection, "ann", 10)
+        await bank.other.execute("SELECT pg_terminate_backend($1)", work.connection.get_server_pid())
+        await asyncio.wait_for(proxy.server_closed.wait(), 60)
+        await bank.over()  # meanwhile, the client reads the server's last message
+        assert work.is_connected
+        await work.close()
+        assert await pool.fetchval("SELECT balance FROM account WHERE name = 'ann'", timeout=60) == 100
 
 
 @both_ways
