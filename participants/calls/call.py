@@ -28,20 +28,14 @@ from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
+from .following import watch_new_tasks
 from .generator_exit import watch_dropped_generators
 from .joining import wait_for_tasks
 from .new_tasks import is_unstarted
 from .outcomes import Refuse, Started, ungrouped
 from .outside_writes import watch_libraries
 from .placement import Placement
-from .references import (
-    close_cancelled,
-    never_awaited,
-    tasks_of,
-    unfinished_elsewhere,
-    watch_dropped_coroutines,
-    watch_new_tasks,
-)
+from .references import close_cancelled, never_awaited, tasks_of, unfinished_elsewhere, watch_dropped_coroutines
 from .rollbacks import report_losses
 from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
 from .threaded import NEEDS_THE_LOOP, ThreadedCall, awaited_after_thread, no_thread

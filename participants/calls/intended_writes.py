@@ -31,6 +31,7 @@ def outside_branch() -> _Block:
     """Declares that the writes through other connections in this `with` or `async with` block are intended.
 
     The participant neither refuses nor reports those writes. They survive an abort, and run again if the function is
-    retried, so they must be idempotent. This opens no connection: statements on `branch` stay in the branch.
+    retried, so they must be idempotent. This opens no connection: statements on `branch` stay in the branch. The
+    declaration also covers the tasks and threads that the block starts, for as long as they run.
     """
     return _Block()

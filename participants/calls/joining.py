@@ -62,11 +62,12 @@ def require_not_cancelled(call: RunningCall, tasks: set[AnyTask]) -> None:
 def raise_failures(call: RunningCall, ended_earlier: set[AnyTask]) -> None:
     """Raises the exception of a task whose failure nothing has handled. ended_earlier: before the function did."""
     for failure in call.tree.failures:
-        if has_unretrieved_error(failure.task):
-            failure.task.result()
-        if not _is_orphaned(failure, ended_earlier):
+        is_unretrieved = has_unretrieved_error(failure.task)
+        if not is_unretrieved and not _is_orphaned(failure, ended_earlier):
             continue
-        if failure.has_written or _may_have_unseen_writes(call) or isinstance(failure.error, Refuse):
+        if failure.uses_branch and (
+            is_unretrieved or failure.has_written or _may_have_unseen_writes(call) or isinstance(failure.error, Refuse)
+        ):
             failure.task.result()
         call.alarm(
             f"left a task that failed with {type(failure.error).__name__} before it wrote anything. The branch was not"

@@ -169,7 +169,8 @@ def _check_django(cursor: Any, method: str, sql: object) -> None:
     else:
         raise call.fail(
             "outside_write",
-            f"tried to write {through}, {_CONSEQUENCE}. {advice}. {_IF_INTENDED}",
+            f"tried to write {through}, {_CONSEQUENCE}. {advice}. {_IF_INTENDED}. In a saga step, you can instead"
+            " register the operation with undo_refused=True, and reverse the write in its compensation",
         )
 
 
