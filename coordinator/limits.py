@@ -98,6 +98,11 @@ class Limits:
             self.max_command_bytes <= self.max_retained_bytes, "limits.max_command_bytes exceeds max_retained_bytes"
         )
 
+    @property
+    def saga_size_limit(self) -> tuple[int, str]:
+        """How large the results of its participants may make a saga, in bytes, and the setting that limits it."""
+        return min((self.max_saga_bytes, "max_saga_bytes"), (self.max_command_bytes // 2, "half of max_command_bytes"))
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:

@@ -117,12 +117,9 @@ class Sagas:
         """Mark the answer with a fault if the saga cannot continue with its result. An oversized result is dropped."""
         if type(answer) is not Done or answer.fault is not None:
             return answer
-        size, most = len(answer.result or b""), min(self._limits.max_saga_bytes, self._limits.max_command_bytes // 2)
+        size, (most, limit) = len(answer.result or b""), self._limits.saga_size_limit
         if size and running.bulk + size > most:
-            fault = (
-                f"result_too_large: {size} bytes, but all payloads and results together may have {most} "
-                "(max_saga_bytes)"
-            )
+            fault = f"result_too_large: {size} bytes, but all payloads and results together may have {most} ({limit})"
             return replace(answer, result=None, fault=fault)
         txn = running.txn
         if txn.decision is None and _branch(txn, answer.branch).kind is StepKind.STEP:

@@ -219,12 +219,13 @@ class SagaInquiry:
             return txn.gid, Wait(names=missing)
         results = {branch: result for each in told for branch, result in (each or {}).items()}
         votes = []
-        left = min(self._limits.max_saga_bytes, self._limits.max_command_bytes // 2) - txn.bulk
+        most, limit = self._limits.saga_size_limit
+        left = most - txn.bulk
         for vote in judgement.votes:
             result = results.get(vote.branch) if vote.branch in new else None
             left -= len(result or b"")
             if left < 0 and result is not None:
-                fault = f"result_too_large: {len(result)} bytes are too many for this saga (max_saga_bytes)"
+                fault = f"result_too_large: {len(result)} bytes are too many for this saga ({limit})"
                 votes.append(replace(vote, reason=fault))
             else:
                 votes.append(vote if result is None else replace(vote, result=result))

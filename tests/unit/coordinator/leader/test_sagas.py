@@ -229,6 +229,15 @@ async def test_all_results_of_a_saga_are_bounded_together(shop: Shop) -> None:
     assert "max_saga_bytes" in str(txn.reason)
 
 
+async def test_a_result_that_the_log_has_no_room_for_names_that_limit(scripted: ScriptedParticipant) -> None:
+    small = {"max_body_bytes": 4096, "max_payload_bytes": 1024, "max_answer_bytes": 1024, "max_branches": 4}
+    async with shop_with(scripted, max_command_bytes=4096, **small) as shop:
+        shop.rules["do a"] = {"state": "done", "result": b64encode(random.Random(1).randbytes(3000)).decode()}
+        txn = await shop.ended(await shop.begin(plan("a"), plan("b", after="a")))
+    assert txn.decision is ABORT
+    assert "may have 2048 (half of max_command_bytes)" in str(txn.reason)
+
+
 # ------------------------------------------------------------------------------------------------ dates
 
 
