@@ -12,7 +12,7 @@ CREATE TABLE IF NOT EXISTS outlast_horizons(
   cluster varchar(24) PRIMARY KEY, epoch bigint NOT NULL, floor bigint NOT NULL
 ) ENGINE=InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE /*M! utf8mb4_nopad_bin */ /*!80030 utf8mb4_0900_bin */;
 
--- Required for sagas.
+-- Required for sagas and event handlers.
 CREATE TABLE IF NOT EXISTS outlast_step(
   cluster varchar(24) NOT NULL, number bigint NOT NULL, branch varchar(64) NOT NULL,
   state varchar(16) NOT NULL, kind varchar(16) NOT NULL DEFAULT 'step', after text NOT NULL DEFAULT ('[]'),

@@ -11,7 +11,7 @@ CREATE TABLE IF NOT EXISTS "public".outlast_horizons(
   cluster text COLLATE "C" PRIMARY KEY, epoch bigint NOT NULL, floor bigint NOT NULL
 );
 
--- Required for sagas.
+-- Required for sagas and event handlers.
 CREATE TABLE IF NOT EXISTS "public".outlast_step(
   cluster text COLLATE "C" NOT NULL, number bigint NOT NULL, branch text COLLATE "C" NOT NULL,
   state text NOT NULL, kind text NOT NULL DEFAULT 'step', after text NOT NULL DEFAULT '[]',

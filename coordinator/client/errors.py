@@ -101,6 +101,8 @@ class OutcomeUnknown(Indefinite):
 class TransactionAborted(Definite):
     """The transaction was aborted. If `retryable` is true, a new transaction may succeed.
 
+    A saga's compensations and a TCC transaction's cancels may still be pending.
+
     While `tries_left` is above 0, retry with the same key. Use a new key only after that, or both could commit.
     """
 

@@ -120,7 +120,9 @@ class Publishes:
         """The operation is over, so a further event would never be inserted."""
 
     def publish(self, topic: str, key: Key, data: dict[str, Any], *, after_s: Delay = 0.0) -> None:
-        """Publishes an event, which exists if and only if this transaction commits.
+        """Publishes an event, which exists if and only if this database transaction commits.
+
+        A saga step or a TCC try commits by itself, so a later abort does not withdraw its events.
 
         key: the subject of the event, such as an order number or a UUID, which is published as text. Events with the
             same key are delivered in the order of their transactions.

@@ -235,8 +235,8 @@ class SqliteBranch:
         return None
 
     def publish(self, topic: str, key: Key, data: dict[str, Any], *, after_s: Delay = 0.0) -> None:
-        """Publishes an event through the transactional outbox. The event exists if and only if this transaction
-        commits.
+        """Publishes an event through the transactional outbox. The event exists if and only if this database
+        transaction commits.
 
         key: the subject of the event, such as an order number or a UUID, which is published as text. Events with the
             same key are delivered in the order of their transactions.
