@@ -16,9 +16,9 @@
     new_tasks            follows the coroutines that tasks take as arguments or return
     patching             wraps methods of other libraries
     references           finds the coroutines and tasks that hold a branch
-    following            follows each task that a function creates
     task_tree            records which tasks of a call created which, and their failures
     joining              waits for the tasks that a function has left running, and raises their exceptions
+    early_failures       raises an alarm for a task that fails before its first statement
     left_tasks           decides whether a task that is still running will use the branch
     variable_loads       reads from bytecode what a function does with its variables
     rollbacks            notices when the rollback of a block undoes other code's work

@@ -6,6 +6,7 @@
     leaves a task that uses the branch                            waits for the task
     leaves a task that fails or is cancelled after a write        fails
     leaves a task that fails before it has written                fails, or raises an alarm (see `joining`)
+    leaves a task that fails before it is seen to use the branch  may raise an alarm (see `early_failures`)
     leaves a task that only reads the branch's identifiers        does not wait
     leaves a shared worker that has run its statements            waits until the worker is free
     leaves a task that may or may not use the branch              waits briefly; a later use raises an alarm
@@ -28,14 +29,21 @@ from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
-from .following import watch_new_tasks
+from .early_failures import report_early_failures, watch_early_failures
 from .generator_exit import watch_dropped_generators
 from .joining import wait_for_tasks
 from .new_tasks import is_unstarted
 from .outcomes import Refuse, Started, ungrouped
 from .outside_writes import watch_libraries
 from .placement import Placement
-from .references import close_cancelled, never_awaited, tasks_of, unfinished_elsewhere, watch_dropped_coroutines
+from .references import (
+    close_cancelled,
+    never_awaited,
+    tasks_of,
+    unfinished_elsewhere,
+    watch_dropped_coroutines,
+    watch_new_tasks,
+)
 from .rollbacks import report_losses
 from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
 from .threaded import NEEDS_THE_LOOP, ThreadedCall, awaited_after_thread, no_thread
@@ -90,6 +98,7 @@ class Call(NamedTuple):
     async def run_async(self, branch: object, within_s: float) -> Any:
         """Like `run`, on an async branch. Also raises `TimeoutError` after `within_s`."""
         watch_new_tasks()
+        watch_early_failures()
         watch_dropped_generators()
         call = self._begin(branch)
         call.task = asyncio.current_task()
@@ -142,6 +151,7 @@ class Call(NamedTuple):
             _require_complete(call, value)
         except BaseException as error:
             call.failed = True
+            call.failed_tasks.clear()
             _discard_unstarted(call, error)
             raise
         finally:
@@ -253,6 +263,9 @@ def _raise_mistake(call: RunningCall, error: Exception) -> None:
 def _returned(call: RunningCall, value: object, check_result: Callable[[object], None] | None) -> Any:
     if isinstance(value, Started):
         call.writes = OutsideWrites.DECLARED  # the rest of the step is outside the branch by design
-    elif check_result is not None and value is not None:
+        call.failed_tasks.clear()
+        return value
+    if check_result is not None and value is not None:
         check_result(value)
+    report_early_failures(call)
     return value

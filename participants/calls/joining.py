@@ -9,7 +9,7 @@ from .outcomes import Refuse, Started
 from .references import close_cancelled, tasks_of
 from .running import RunningCall
 from .sync_branch import SyncBranch
-from .task_tree import AnyTask, Failure, has_unretrieved_error
+from .task_tree import AnyTask, Failure, has_unretrieved_error, name_of
 
 _POSSIBLE_USE_WITHIN_S: Final = 1.0
 """How long a call waits for tasks that may never use its branch, but at most half of the time that it has left."""
@@ -54,7 +54,7 @@ def require_not_cancelled(call: RunningCall, tasks: set[AnyTask]) -> None:
         if task.cancelled() and (call.tree.has_written(task) or _may_have_unseen_writes(call)):
             call.fail(
                 "not_awaited",
-                f"left a task that was cancelled halfway through its work on the branch ({_name_of(task)}):"
+                f"left a task that was cancelled halfway through its work on the branch ({name_of(task)}):"
                 " await the task",
             )
 
@@ -62,12 +62,11 @@ def require_not_cancelled(call: RunningCall, tasks: set[AnyTask]) -> None:
 def raise_failures(call: RunningCall, ended_earlier: set[AnyTask]) -> None:
     """Raises the exception of a task whose failure nothing has handled. ended_earlier: before the function did."""
     for failure in call.tree.failures:
-        is_unretrieved = has_unretrieved_error(failure.task)
-        if not is_unretrieved and not _is_orphaned(failure, ended_earlier):
+        if has_unretrieved_error(failure.task):
+            failure.task.result()
+        if not _is_orphaned(failure, ended_earlier):
             continue
-        if failure.uses_branch and (
-            is_unretrieved or failure.has_written or _may_have_unseen_writes(call) or isinstance(failure.error, Refuse)
-        ):
+        if failure.has_written or _may_have_unseen_writes(call) or isinstance(failure.error, Refuse):
             failure.task.result()
         call.alarm(
             f"left a task that failed with {type(failure.error).__name__} before it wrote anything. The branch was not"
@@ -133,7 +132,7 @@ async def _join(call: RunningCall, tasks: set[AnyTask]) -> bool:
             has_waited = True
             await asyncio.wait(working, timeout=_WORKER_POLL_S)
     except asyncio.CancelledError:
-        names = sorted(_name_of(task) for task in working if not task.done())
+        names = sorted(name_of(task) for task in working if not task.done())
         call.fail(
             "not_awaited",
             f"left a task that uses its branch and did not end in time ({', '.join(names)}): await the task, or give"
@@ -141,10 +140,6 @@ async def _join(call: RunningCall, tasks: set[AnyTask]) -> bool:
         )
         raise
     return has_waited
-
-
-def _name_of(task: AnyTask) -> str:
-    return getattr(task.get_coro(), "__qualname__", "?")
 
 
 async def settle() -> None:

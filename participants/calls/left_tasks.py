@@ -10,7 +10,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from enum import IntEnum
 from functools import lru_cache
 from inspect import getcoroutinelocals
-from traceback import walk_tb
 from types import CodeType, CoroutineType
 from typing import Any, Final, TypeAlias
 
@@ -21,7 +20,7 @@ from .variable_loads import is_assigned_next, loads_in
 
 _Coroutine: TypeAlias = "CoroutineType[Any, Any, Any]"
 
-_IDENTIFIERS: Final = frozenset({"gid", "branch", "idempotency_key"})
+IDENTIFIERS: Final = frozenset({"gid", "branch", "idempotency_key"})
 """The attributes of a branch that stay valid after its operation has ended."""
 
 _CACHED_VARIABLES: Final = 1024
@@ -54,13 +53,6 @@ def use_of_branch(task: asyncio.Task[Any], call: RunningCall) -> Use:
         is_wrapper = len(own) < len(variables)
         use = max(use, max(_uses(coroutine.cr_code, own, wanted), default=Use.NONE if is_wrapper else Use.POSSIBLE))
     return use
-
-
-def use_in_traceback(error: BaseException, call: RunningCall) -> Use:
-    """Examines the functions that `error` has ended, including helpers and functions behind decorators."""
-    wanted = (call.branch, *call.lent)
-    frames = (frame for frame, _ in walk_tb(error.__traceback__))
-    return max((use for frame in frames for use in _uses(frame.f_code, frame.f_locals, wanted)), default=Use.NONE)
 
 
 def _uses(code: CodeType, variables: Mapping[str, object], wanted: Sequence[object]) -> Iterator[Use]:
@@ -131,6 +123,6 @@ def _use_of_variable(code: CodeType, name: str) -> Use:
             continue
         if not load.attributes:
             use = Use.POSSIBLE
-        elif load.attributes[0] not in _IDENTIFIERS:
+        elif load.attributes[0] not in IDENTIFIERS:
             return Use.CERTAIN
     return use

@@ -10,10 +10,12 @@ import gc
 import sys
 from collections.abc import Coroutine, Iterator, Sequence
 from contextvars import Context
+from functools import partial
 from types import CellType, FunctionType, ModuleType
 from typing import Any, Final
 
 from .dropped import is_collected, is_off_loop, of_unknown_origin, on_dropped_coroutine, on_returned_coroutine
+from .new_tasks import on_new_task
 from .running import RunningCall, calls_by_branch, current_call
 
 _DEPTH: Final = 2
@@ -32,7 +34,20 @@ _SHARED: Final = (type, ModuleType, asyncio.AbstractEventLoop, asyncio.Future, R
 def watch_dropped_coroutines() -> None:
     """From now on, a coroutine that holds the branch and is dropped without being awaited fails the running call."""
     on_dropped_coroutine(_notice)
-    on_returned_coroutine(current_call, record_result)
+    on_returned_coroutine(current_call, _record_result)
+
+
+def watch_new_tasks() -> None:
+    """From now on, each call follows the tasks that its function creates."""
+    on_new_task(_follow)
+
+
+def _follow(task: asyncio.Task[Any]) -> None:
+    call = current_call.get()
+    if call is None or call.over:
+        return
+    call.tree.add(task)
+    call.followed.follow(task, partial(_record_result, call))
 
 
 def close_cancelled(call: RunningCall) -> None:
@@ -64,8 +79,7 @@ def _concerns(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> bool:
     return not call.over and holds(coroutine, (call.branch, *call.lent))
 
 
-def record_result(call: RunningCall | None, coroutine: Coroutine[Any, Any, Any]) -> None:
-    """Notes a coroutine that a task or thread has returned. If it holds the branch, `call` must await it."""
+def _record_result(call: RunningCall | None, coroutine: Coroutine[Any, Any, Any]) -> None:
     if call is not None and _concerns(call, coroutine):
         call.elsewhere[coroutine] = coroutine
 

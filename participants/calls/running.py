@@ -25,6 +25,9 @@ _log = logging.getLogger(__name__)
 ALARM_EVERY_S: Final = 60.0
 """The same alarm about the same function is logged at most this often."""
 
+OPERATION_IS_OVER: Final = "the operation is over"
+"""Begins the error for a branch that is used too late."""
+
 _alarmed_s: Final[dict[tuple[str, str], float]] = {}
 
 _recordings: Final[dict[object, tuple[list[str], bool]]] = {}
@@ -51,6 +54,7 @@ class RunningCall:
         "busy",
         "elsewhere",
         "failed",
+        "failed_tasks",
         "followed",
         "generators",
         "history",
@@ -62,6 +66,7 @@ class RunningCall:
         "over",
         "pooled",
         "restarts",
+        "succeeded",
         "task",
         "tasks",
         "tree",
@@ -73,6 +78,8 @@ class RunningCall:
     def __init__(self, name: str, branch: object, writes: OutsideWrites) -> None:
         self.name, self.branch, self.writes = name, branch, writes
         self.over = self.failed = False
+        self.succeeded = False
+        """The function has ended with a result, and not with `Started`."""
         self.wrote_outside = False
         """A write outside the branch has been reported, so the driver beneath an ORM need not report it again."""
         self.in_batch = False
@@ -103,6 +110,8 @@ class RunningCall:
         """The task whose statement is running."""
         self.tasks: set[asyncio.Task[Any]] = set()
         """The tasks that have run statements, or that hold the branch."""
+        self.failed_tasks: list[asyncio.Task[Any]] = []
+        """The tasks that have failed, and whose exceptions the function may still retrieve."""
 
     def fail(self, code: str, what: str) -> Refuse:
         """Records a mistake, and returns the refusal that names it. what: continues the function's name."""
@@ -187,7 +196,7 @@ def used_too_late(branch: object, owner: RunningCall | None = None) -> RuntimeEr
             f"left work behind that used the branch too late, and that statement or event is lost: {advice}",
             is_loss=True,
         )
-    return RuntimeError(f"the operation is over: {advice}")
+    return RuntimeError(f"{OPERATION_IS_OVER}: {advice}")
 
 
 def _named(branch: object) -> str:

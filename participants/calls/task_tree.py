@@ -28,6 +28,11 @@ def error_of(task: AnyTask) -> BaseException | None:
     return getattr(task, "_exception", None)
 
 
+def name_of(task: AnyTask) -> str:
+    """The name of the function that `task` runs, for messages."""
+    return getattr(task.get_coro(), "__qualname__", "?")
+
+
 @dataclass(slots=True, eq=False)
 class _Node:
     task: ref[AnyTask]
@@ -35,7 +40,6 @@ class _Node:
     running_children: "set[_Node]" = field(default_factory=set)
     uses_branch: bool = False
     """The task, or one that it has created, works in the branch."""
-    may_use_branch: bool = False
     has_written: bool = False
 
     def lineage(self) -> Iterator["_Node"]:
@@ -46,11 +50,10 @@ class _Node:
 
 
 class Failure(NamedTuple):
-    """A task that works in the branch, or may do so, and has ended with an exception.
+    """A task that has worked in the branch, and has ended with an exception.
 
     traceback: the exception's traceback when the task ended.
     creator: the task that created `task`, if that one was still running.
-    uses_branch: the task certainly works in the branch.
     has_written: the task, or one that it has created, has run a statement that is not a plain query.
     was_alone: no other task of the call was running, except for `creator`.
     """
@@ -59,7 +62,6 @@ class Failure(NamedTuple):
     error: BaseException
     traceback: TracebackType | None
     creator: ref[AnyTask] | None
-    uses_branch: bool
     has_written: bool
     was_alone: bool
 
@@ -104,10 +106,6 @@ class TaskTree:
             node.uses_branch = True
             node.has_written |= writes
 
-    def record_possible_use(self, task: AnyTask) -> None:
-        """Records that `task` holds the branch, and may have been about to work in it."""
-        self._node(task).may_use_branch = True
-
     def created_by(self, creator: AnyTask | None) -> list[AnyTask]:
         """The tasks that `creator` has created directly, and that are still running."""
         children = () if creator is None else self._node(creator).running_children
@@ -141,7 +139,7 @@ class TaskTree:
         if (error := error_of(task)) is None:
             return
         origins = [each for each in self.failures if each.error is error]  # `task` has awaited them
-        if node.uses_branch or node.may_use_branch or origins:
+        if node.uses_branch or origins:
             creator = node.creator.task() if node.creator else None
             self.failures.append(
                 Failure(
@@ -149,7 +147,6 @@ class TaskTree:
                     error,
                     error.__traceback__,
                     creator=None if creator is None or creator.done() else ref(creator),
-                    uses_branch=node.uses_branch or any(each.uses_branch for each in origins),
                     has_written=node.has_written or any(each.has_written for each in origins),
                     was_alone=all(each.done() or each is creator for each in self._nodes),
                 )

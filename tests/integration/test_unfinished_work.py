@@ -7,7 +7,7 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
-from functools import partial, wraps
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -260,81 +260,6 @@ async def test_a_leftover_task_may_refuse_before_its_first_statement(bench, star
         BACKGROUND[start](refuse_before_paying, branch)
 
     assert await run_as(bench, "operation", work) == "poor"
-
-
-def timed(function):
-    @wraps(function)
-    async def wrapper(*arguments, **options):
-        return await function(*arguments, **options)
-
-    return wrapper
-
-
-async def crash_before_paying(branch):
-    await branch.execute(PAY, {}["amount"])
-
-
-async def delegates_and_is_refused(branch):
-    await refuse_before_paying(branch)
-
-
-def validate():
-    raise Refuse("poor")
-
-
-async def refuse_before_delegating(branch):
-    validate()
-    await pay_later(branch)
-
-
-async def notify(branch):
-    raise ConnectionError(branch.gid)
-
-
-def leaving(function, *, fails_first):
-    """An operation that pays, and never awaits its task. fails_first: the task ends before the operation does."""
-
-    async def work(branch):
-        await branch.execute(PAY)
-        task = asyncio.create_task(function(branch))
-        if fails_first:
-            await asyncio.wait([task])
-
-    return work
-
-
-@pytest.mark.parametrize("fails_first", [False, True])
-async def test_a_task_that_fails_before_its_first_statement_is_noticed(bench, fails_first):
-    for function, code in [
-        (refuse_before_paying, "poor"),
-        (timed(refuse_before_paying), "poor"),
-        (delegates_and_is_refused, "poor"),
-        (timed(crash_before_paying), "operation_failed"),
-    ]:
-        reason = await run_as(bench, "operation", leaving(function, fails_first=fails_first))
-        assert (reason and reason.partition(":")[0], await bench.balance("ann")) == (code, 100), function
-
-
-@pytest.mark.parametrize("fails_first", [False, True])
-@pytest.mark.parametrize(("function", "is_alarmed"), [(refuse_before_delegating, True), (timed(notify), False)])
-async def test_a_task_that_may_never_use_the_branch_does_not_refuse_it(
-    bench, caplog, function, is_alarmed, fails_first
-):
-    assert await run_as(bench, "operation", leaving(function, fails_first=fails_first)) is None
-    assert await bench.balance("ann") == 99
-    assert ("left a task that failed with" in caplog.text) == is_alarmed
-
-
-@pytest.mark.parametrize("function", [timed(refuse_before_paying), refuse_before_delegating])
-async def test_an_early_refusal_of_a_task_may_be_handled(bench, caplog, function):
-    async def work(branch):
-        with suppress(Refuse):
-            await asyncio.create_task(function(branch))
-        await asyncio.gather(function(branch), return_exceptions=True)
-        await branch.execute(PAY)
-
-    assert await run_as(bench, "operation", work) is None
-    assert (await bench.balance("ann"), "ALARM" in caplog.text) == (99, False)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,117 @@
+"""Raises an alarm for a task that fails before its first statement, if no code retrieves the exception.
+
+No statement has shown that such a task works in the branch, so the exception is the only evidence: it is a `Refuse`, or
+it has ended code that calls the branch. That is too little to refuse the branch, because the task may have been
+optional, as a prefetch is.
+"""
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from functools import partial
+from inspect import getattr_static
+from traceback import walk_tb
+from types import FrameType, MemberDescriptorType
+from weakref import ref
+
+from .left_tasks import IDENTIFIERS
+from .new_tasks import coroutines_of, on_new_task
+from .outcomes import Refuse, ungrouped
+from .references import holds
+from .running import OPERATION_IS_OVER, RunningCall, current_call
+from .task_tree import AnyTask, error_of, has_unretrieved_error, name_of
+from .variable_loads import loads_in
+
+
+def watch_early_failures() -> None:
+    """From now on, each call notes the failures of the tasks that its function creates."""
+    on_new_task(_follow)
+
+
+def _follow(task: AnyTask) -> None:
+    call = current_call.get()
+    if call is None or call.over:
+        return
+    # A traceback alone would mislead: an exception that several tasks have awaited carries the frames of all of them.
+    # An eager task that has already ended has no variables left to search.
+    has_branch = task.done() or any(holds(each, (call.branch, *call.lent)) for each in coroutines_of(task))
+    current = asyncio.current_task(task.get_loop())
+    creator = None if current is None or current is call.task else ref(current)
+    task.add_done_callback(partial(_ended, call, creator, has_branch))
+
+
+def _ended(call: RunningCall, creator: ref[AnyTask] | None, has_branch: bool, task: AnyTask) -> None:
+    error = error_of(task)
+    if error is None or not (has_branch or isinstance(ungrouped(error), Refuse)):
+        return
+    parent = None if creator is None else creator()
+    if parent is not None and not parent.done():  # it may still await the task
+        parent.add_done_callback(lambda _: _ended(call, None, has_branch, task))
+    elif not call.over:
+        call.failed_tasks.append(task)
+    elif call.succeeded:
+        task.get_loop().call_soon(_report, call, task)  # after the code that is awaiting the task has resumed
+
+
+def report_early_failures(call: RunningCall) -> None:
+    """Raises the alarms for `call`, which has succeeded. Tasks that fail from now on are reported when they end."""
+    call.succeeded = True
+    while call.failed_tasks:
+        _report(call, call.failed_tasks.pop())
+
+
+def _report(call: RunningCall, task: AnyTask) -> None:
+    error = error_of(task)
+    if error is None or not has_unretrieved_error(task) or not _has_lost_work(error, (call.branch, *call.lent)):
+        return
+    call.alarm(
+        f"never awaited its task {name_of(task)}(), which failed with {type(ungrouped(error)).__name__}. The branch was"
+        " not refused, so any writes that the task should have made are missing: await the task, or cancel it if its"
+        " work is not needed",
+        is_loss=True,
+        fails_rehearsal=False,  # such a rehearsal passes in version 0.2.0
+    )
+
+
+def _has_lost_work(error: BaseException, wanted: Sequence[object]) -> bool:
+    if isinstance(ungrouped(error), Refuse):
+        return True
+    errors = list(_with_causes(error))
+    if any(type(each) is RuntimeError and str(each).startswith(OPERATION_IS_OVER) for each in errors):
+        return False  # that mistake has an alarm of its own
+    return any(_calls_branch(frame, wanted) for each in errors for frame, _ in walk_tb(each.__traceback__))
+
+
+def _with_causes(error: BaseException) -> Iterator[BaseException]:
+    """`error` and the exceptions behind it. A retry decorator, a timeout and a task group each raise their own."""
+    pending, seen = [error], set()
+    while pending:
+        if id(current := pending.pop()) in seen:
+            continue
+        seen.add(id(current))
+        yield current
+        pending += [each for each in (current.__cause__, current.__context__) if each is not None]
+        if isinstance(current, BaseExceptionGroup):
+            pending += current.exceptions
+
+
+def _calls_branch(frame: FrameType, wanted: Sequence[object]) -> bool:
+    """Whether the code of `frame` uses a method of one of `wanted`, as in `branch.execute` or `self.branch.execute`."""
+    variables = frame.f_locals
+    for load in loads_in(frame.f_code):
+        value = variables.get(load.variable)
+        for name in load.attributes:
+            if name not in IDENTIFIERS and any(value is each for each in wanted):
+                return True
+            value = _stored_attribute(value, name)
+    return False
+
+
+def _stored_attribute(owner: object, name: str) -> object:
+    """Reads an attribute without running the application's code, such as a property. None if there is none."""
+    found = getattr_static(owner, name, None)
+    if type(found) is not MemberDescriptorType:
+        return found
+    try:
+        return found.__get__(owner)
+    except (AttributeError, TypeError):  # the slot is empty, or `owner` is the class that defines it
+        return None
