@@ -48,25 +48,28 @@ def _ended(call: RunningCall, creator: ref[AnyTask] | None, has_branch: bool, ta
         parent.add_done_callback(lambda _: _ended(call, None, has_branch, task))
     elif not call.over:
         call.failed_tasks.append(task)
-    elif call.succeeded:
+    elif call.reports_failed_tasks:
         task.get_loop().call_soon(_report, call, task)  # after the code that is awaiting the task has resumed
 
 
 def report_early_failures(call: RunningCall) -> None:
-    """Raises the alarms for `call`, which has succeeded. Tasks that fail from now on are reported when they end."""
-    call.succeeded = True
+    """Raises the alarm for `call`, which has succeeded. Tasks that fail from now on are reported when they end."""
+    call.reports_failed_tasks = True
     while call.failed_tasks:
         _report(call, call.failed_tasks.pop())
 
 
 def _report(call: RunningCall, task: AnyTask) -> None:
     error = error_of(task)
-    if error is None or not has_unretrieved_error(task) or not _has_lost_work(error, (call.branch, *call.lent)):
+    if error is None or not call.reports_failed_tasks or not has_unretrieved_error(task):
         return
+    if not _has_lost_work(error, (call.branch, *call.lent)):
+        return
+    call.reports_failed_tasks = False  # once per branch, because thousands of tasks can fail for one reason
     call.alarm(
         f"never awaited its task {name_of(task)}(), which failed with {type(ungrouped(error)).__name__}. The branch was"
-        " not refused, so any writes that the task should have made are missing: await the task, or cancel it if its"
-        " work is not needed",
+        " not refused, so any writes that the task should have made are missing: await the task. If its work is"
+        " optional, call its cancel() method, even if it has already ended",
         is_loss=True,
         fails_rehearsal=False,  # such a rehearsal passes in version 0.2.0
     )

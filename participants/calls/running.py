@@ -65,8 +65,8 @@ class RunningCall:
         "name",
         "over",
         "pooled",
+        "reports_failed_tasks",
         "restarts",
-        "succeeded",
         "task",
         "tasks",
         "tree",
@@ -78,8 +78,6 @@ class RunningCall:
     def __init__(self, name: str, branch: object, writes: OutsideWrites) -> None:
         self.name, self.branch, self.writes = name, branch, writes
         self.over = self.failed = False
-        self.succeeded = False
-        """The function has ended with a result, and not with `Started`."""
         self.wrote_outside = False
         """A write outside the branch has been reported, so the driver beneath an ORM need not report it again."""
         self.in_batch = False
@@ -112,6 +110,8 @@ class RunningCall:
         """The tasks that have run statements, or that hold the branch."""
         self.failed_tasks: list[asyncio.Task[Any]] = []
         """The tasks that have failed, and whose exceptions the function may still retrieve."""
+        self.reports_failed_tasks = False
+        """The function has returned a result other than `Started`, and no such task has been reported yet."""
 
     def fail(self, code: str, what: str) -> Refuse:
         """Records a mistake, and returns the refusal that names it. what: continues the function's name."""

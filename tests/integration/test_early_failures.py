@@ -130,6 +130,14 @@ async def test_a_task_that_fails_while_the_operation_runs_raises_an_alarm(alarms
     assert len(await alarms_of(leaving(function, fails_first))) == 1
 
 
+async def test_a_branch_is_reported_once(alarms_of):
+    async def work(branch):
+        await asyncio.wait([asyncio.create_task(crash(branch)) for _ in range(3)])
+        await branch.execute(PAY)
+
+    assert len(await alarms_of(work)) == 1
+
+
 @at_any_moment
 async def test_a_failed_notification_raises_no_alarm(alarms_of, moment):
     for function in (notify, timed(notify), lambda branch: Repository(branch).notify()):

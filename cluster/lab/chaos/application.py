@@ -181,7 +181,7 @@ async def _pool(dsn: str) -> Any:
                 command_timeout=_COMMAND_S,
                 server_settings={"lock_timeout": "2000"},
             )
-        except (asyncpg.PostgresError, *LOST):
+        except (asyncpg.PostgresError, OSError, TimeoutError):
             await asyncio.sleep(0.2)
 
 
