@@ -16,6 +16,14 @@ pytest_plugins = ["tests.support.postgres"]
 
 __all__ = ["bench"]
 
+_ignored = []
+
+
+def ignored_task(coroutine):
+    """Starts a task whose exception `alarms_of` retrieves at the end, or asyncio would log it during a later test."""
+    _ignored.append(asyncio.create_task(coroutine))
+    return _ignored[-1]
+
 
 @pytest.fixture
 def alarms_of(bench, caplog, monkeypatch):
@@ -29,7 +37,9 @@ def alarms_of(bench, caplog, monkeypatch):
         assert await bench.balance("ann") == before - 1
         return [message for message in caplog.messages if message.startswith("ALARM")]
 
-    return run
+    yield run
+    while _ignored:
+        _ignored.pop().exception()
 
 
 def timed(function):
@@ -103,7 +113,7 @@ async def fails_after_the_return(_task):
 def leaving(function, moment):
     async def work(branch):
         await branch.execute(PAY)
-        await moment(asyncio.create_task(function(branch)))
+        await moment(ignored_task(function(branch)))
 
     return work
 
@@ -132,7 +142,7 @@ async def test_a_task_that_fails_while_the_operation_runs_raises_an_alarm(alarms
 
 async def test_a_branch_is_reported_once(alarms_of):
     async def work(branch):
-        await asyncio.wait([asyncio.create_task(crash(branch)) for _ in range(3)])
+        await asyncio.wait([ignored_task(crash(branch)) for _ in range(3)])
         await branch.execute(PAY)
 
     assert len(await alarms_of(work)) == 1
@@ -191,7 +201,7 @@ async def test_a_task_is_not_blamed_for_the_operations_own_exception(alarms_of):
         try:
             await crash(branch)
         except KeyError as error:
-            await asyncio.wait([asyncio.create_task(report(error))])
+            await asyncio.wait([ignored_task(report(error))])
         await branch.execute(PAY)
 
     assert await alarms_of(work) == []
