@@ -81,7 +81,7 @@ class Customers:
         for number in count(1):
             if self.last is not None and self.begun >= self.last:
                 return
-            self._history.note("came", client=number)
+            self._history.note("came", client=number, late_s=round(max(0.0, self._history.now_s - due_s), 3))
             if self.waiting < self.most:
                 self.begun += 1
                 task = group.create_task(self._serve(number))

@@ -11,7 +11,8 @@ and `type`. "At rest" means after all faults and the load have ended.
 | `calendar` | fault, seen | whether the node whose wall clock was shifted has read the shifted time |
 | `asked` | op, client, key, body, node, of | a request was sent; `body` is a short name for its content |
 | `answered` | op, outcome, gid, detail, and more | committed, aborted, undecided, reused (422), unknown |
-| `came`, `served` | client | a customer arrived; the customer got a final outcome |
+| `came` | client, late_s | a customer arrived, `late_s` seconds behind the load generator's schedule |
+| `served` | client | the customer got a final outcome |
 | `read` | node, gid, outcome | a client read an outcome: committed, aborted, undecided, missing, forgotten |
 | `prepared` | participant, gids | the branches now in doubt; `gids` is null if the participant did not answer |
 | `leader` | node, epoch | the leader with the newest epoch; `node` is null if there is none |

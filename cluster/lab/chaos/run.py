@@ -16,7 +16,7 @@ from ...local.process import ProcessTrouble
 from ..checks import judge
 from ..checks.acknowledged import never_committed
 from ..checks.doubt import waits
-from ..checks.recovery import BACK_S, WINDOW_S, back_after_s, customers_in, disturbed, share
+from ..checks.recovery import WINDOW_S, back_after_s, customers_in, deadline_s, disturbed, share
 from ..customers import Customers, Requests
 from ..history import SAGA, History, few
 from ..observer import Observer, read_shop
@@ -273,9 +273,9 @@ async def _until_back(history: History) -> None:
     first_s, healed_s = times_s
     before = share(customers_in(history.events), 0.0, first_s) or 0.0
     healed = next(number for number, event in enumerate(history.events) if event["at"] >= healed_s)
-    while history.now_s < healed_s + BACK_S + WINDOW_S:
-        since = customers_in(history.events[healed:])
-        if back_after_s(since, healed_s, history.now_s, before) is not None:
+    while True:
+        since, now_s = customers_in(history.events[healed:]), history.now_s
+        if back_after_s(since, healed_s, now_s, before) is not None or now_s >= deadline_s(since, healed_s) + WINDOW_S:
             return
         await asyncio.sleep(_LOOK_S)
 

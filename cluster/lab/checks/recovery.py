@@ -4,8 +4,9 @@ A system can keep every other promise and still never recover (a metastable fail
 retries keep the backlog high. So customers keep arriving at the same rate after the last fault, and the check measures
 how many are served promptly.
 
-The check compares the *share* of customers served promptly with the share before the first fault. A slow machine, or a
-load that arrives more slowly than intended, therefore affects both sides equally.
+The check compares the *share* of customers served promptly with the share before the first fault, so a machine that is
+always slow affects both sides equally. A machine can also become too busy for the load during the run, and no system
+could recover then. The load generator falls behind its schedule on such a machine, which postpones the deadline.
 """
 
 from collections.abc import Iterable
@@ -23,6 +24,12 @@ WINDOW_S: Final = 5.0
 BACK_S: Final = 15.0
 """The deadline, after the last fault, for the first good window to begin. No branch may stay prepared for longer."""
 
+LATE_S: Final = 0.25
+"""A customer who arrives this far behind schedule shows that the machine is overloaded."""
+
+MAX_POSTPONEMENT_S: Final = 120.0
+"""The most by which overload postpones the deadline. The system under test may itself be what overloads the machine."""
+
 ENOUGH: Final = 0.5
 """The fraction of the earlier share that counts as recovered.
 
@@ -35,6 +42,8 @@ class Customer(NamedTuple):
 
     came_s: float
     served_s: float | None
+    late_s: float
+    """How far behind the load generator's schedule it arrived."""
 
     @property
     def served_soon(self) -> bool:
@@ -44,20 +53,32 @@ class Customer(NamedTuple):
 
 def customers_in(events: Iterable[Event]) -> list[Customer]:
     """Everyone who came, those who were turned away included."""
-    came: dict[int, float] = {}
+    came: dict[int, Event] = {}
     served: dict[int, float] = {}
     for event in events:
         if event["type"] == "came":
-            came[event["client"]] = event["at"]
+            came[event["client"]] = event
         elif event["type"] == "served":
             served[event["client"]] = event["at"]
-    return [Customer(at_s, served.get(client)) for client, at_s in came.items()]
+    return [Customer(event["at"], served.get(client), event.get("late_s", 0.0)) for client, event in came.items()]
 
 
 def share(found: Iterable[Customer], since_s: float, until_s: float) -> float | None:
     """The share of customers who came in between and were served soon. None: no customer came."""
     soon = [customer.served_soon for customer in found if since_s <= customer.came_s < until_s]
     return sum(soon) / len(soon) if soon else None
+
+
+def deadline_s(found: Iterable[Customer], healed_s: float) -> float:
+    """Returns the time by which the first good window must begin.
+
+    The `BACK_S` seconds start again whenever the machine is overloaded before they have run out.
+    """
+    start_s = healed_s
+    for customer in found:
+        if customer.late_s > LATE_S and start_s < customer.came_s <= start_s + BACK_S + WINDOW_S:
+            start_s = min(customer.came_s, healed_s + MAX_POSTPONEMENT_S)
+    return start_s + BACK_S
 
 
 def back_after_s(found: Iterable[Customer], healed_s: float, until_s: float, before: float) -> float | None:
@@ -67,8 +88,9 @@ def back_after_s(found: Iterable[Customer], healed_s: float, until_s: float, bef
     with nothing after it.
     """
     found = [*found]
+    latest_s = min(deadline_s(found, healed_s), until_s - WINDOW_S)
     after_s = 0.0
-    while after_s <= BACK_S and healed_s + after_s + WINDOW_S <= until_s:
+    while healed_s + after_s <= latest_s:
         from_s = healed_s + after_s
         soon, later = share(found, from_s, from_s + WINDOW_S), share(found, from_s, until_s)
         if soon is not None and later is not None and min(soon, later) >= ENOUGH * before:
@@ -101,6 +123,12 @@ def recovery(history: History) -> list[str]:
             f"{closed_s:.2f} s: {last:.0%} of the last customers were served promptly, compared with {before:.0%} "
             "before the first fault"
         )
+        late_s = max((customer.late_s for customer in found if customer.came_s > healed_s), default=0.0)
+        if late_s > LATE_S:
+            complaints.append(
+                f"the load generator fell up to {late_s:.1f} s behind its schedule after the last fault, so the "
+                "machine may be too busy for this load"
+            )
     stuck = {
         (wait.participant, wait.gid): wait for wait in waits(history) if wait.at_s > healed_s and wait.waited_s > BACK_S
     }
