@@ -29,20 +29,20 @@ from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
-from .early_failures import report_early_failures, watch_early_failures
+from .early_failures import report_early_failures, watch_for_failure
 from .generator_exit import watch_dropped_generators
 from .joining import wait_for_tasks
-from .new_tasks import is_unstarted
+from .new_tasks import is_unstarted, on_new_task
 from .outcomes import Refuse, Started, ungrouped
 from .outside_writes import watch_libraries
 from .placement import Placement
 from .references import (
     close_cancelled,
+    follow_task,
     never_awaited,
     tasks_of,
     unfinished_elsewhere,
     watch_dropped_coroutines,
-    watch_new_tasks,
 )
 from .rollbacks import report_losses
 from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
@@ -97,8 +97,7 @@ class Call(NamedTuple):
 
     async def run_async(self, branch: object, within_s: float) -> Any:
         """Like `run`, on an async branch. Also raises `TimeoutError` after `within_s`."""
-        watch_new_tasks()
-        watch_early_failures()
+        on_new_task(_follow)
         watch_dropped_generators()
         call = self._begin(branch)
         call.task = asyncio.current_task()
@@ -181,6 +180,13 @@ class Call(NamedTuple):
             return value
         del branch.events[published:]
         return self.function(branch)
+
+
+def _follow(task: asyncio.Task[Any]) -> None:
+    """Called for every new task of the event loop."""
+    call = current_call.get()
+    if call is not None and not call.over:
+        watch_for_failure(call, task, has_branch=follow_task(call, task))
 
 
 def _driver_error(error: BaseException) -> BaseException:

@@ -14,26 +14,18 @@ from types import FrameType, MemberDescriptorType
 from weakref import ref
 
 from .left_tasks import IDENTIFIERS
-from .new_tasks import coroutines_of, on_new_task
 from .outcomes import Refuse, ungrouped
-from .references import holds
-from .running import OPERATION_IS_OVER, RunningCall, current_call
+from .running import OPERATION_IS_OVER, RunningCall
 from .task_tree import AnyTask, error_of, has_unretrieved_error, name_of
 from .variable_loads import loads_in
 
 
-def watch_early_failures() -> None:
-    """From now on, each call notes the failures of the tasks that its function creates."""
-    on_new_task(_follow)
+def watch_for_failure(call: RunningCall, task: AnyTask, *, has_branch: bool) -> None:
+    """Has `call` note the failure of `task`, which its function has just created.
 
-
-def _follow(task: AnyTask) -> None:
-    call = current_call.get()
-    if call is None or call.over:
-        return
-    # A traceback alone would mislead: an exception that several tasks have awaited carries the frames of all of them.
-    # An eager task that has already ended has no variables left to search.
-    has_branch = task.done() or any(holds(each, (call.branch, *call.lent)) for each in coroutines_of(task))
+    has_branch: whether the task may hold the branch. A traceback alone would mislead, because an exception that several
+        tasks have awaited carries the frames of all of them.
+    """
     current = asyncio.current_task(task.get_loop())
     creator = None if current is None or current is call.task else ref(current)
     task.add_done_callback(partial(_ended, call, creator, has_branch))

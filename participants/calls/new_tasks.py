@@ -61,14 +61,18 @@ class FollowedTasks:
         self._arguments: dict[asyncio.Task[Any], Sequence[AnyCoroutine]] = {}
         """The coroutines given to each running or cancelled task. They are kept so that they are not dropped."""
 
-    def follow(self, task: asyncio.Task[Any], record_result: Callable[[AnyCoroutine], None]) -> None:
-        """Follows a new task. If it returns a coroutine, calls `record_result` before those who await it resume."""
+    def follow(self, task: asyncio.Task[Any], record_result: Callable[[AnyCoroutine], None]) -> Sequence[AnyCoroutine]:
+        """Follows a new task, and returns the unstarted coroutines that it was given.
+
+        If the task returns a coroutine, calls `record_result` before those who await it resume.
+        """
         if task.done():  # an eager task
             self._ended(record_result, task)
-            return
+            return ()
         if arguments := coroutines_given_to(task.get_coro()):
             self._arguments[task] = arguments
         task.add_done_callback(partial(self._ended, record_result))
+        return arguments
 
     def _ended(self, record_result: Callable[[AnyCoroutine], None], task: asyncio.Task[Any]) -> None:
         if not (task.cancelled() and any(map(is_unstarted, self._arguments.get(task, ())))):

@@ -15,7 +15,6 @@ from types import CellType, FunctionType, ModuleType
 from typing import Any, Final
 
 from .dropped import is_collected, is_off_loop, of_unknown_origin, on_dropped_coroutine, on_returned_coroutine
-from .new_tasks import on_new_task
 from .running import RunningCall, calls_by_branch, current_call
 
 _DEPTH: Final = 2
@@ -37,17 +36,12 @@ def watch_dropped_coroutines() -> None:
     on_returned_coroutine(current_call, _record_result)
 
 
-def watch_new_tasks() -> None:
-    """From now on, each call follows the tasks that its function creates."""
-    on_new_task(_follow)
-
-
-def _follow(task: asyncio.Task[Any]) -> None:
-    call = current_call.get()
-    if call is None or call.over:
-        return
+def follow_task(call: RunningCall, task: asyncio.Task[Any]) -> bool:
+    """Follows a task that the function of `call` has just created, and returns whether it may hold the branch."""
     call.tree.add(task)
-    call.followed.follow(task, partial(_record_result, call))
+    given = call.followed.follow(task, partial(_record_result, call))
+    # An eager task that has already ended has no variables left to search.
+    return task.done() or any(holds(each, (call.branch, *call.lent)) for each in (task.get_coro(), *given))
 
 
 def close_cancelled(call: RunningCall) -> None:
