@@ -14,7 +14,8 @@ without downtime, and every node can be rolled back until the level rises.
     level 7   `TOPICS`
     level 8   `RETRIED_ERRORS`, `HISTORY`
     level 9   `MEMBERS`
-    level 10  `MISSING_RECORDS`, `ALL_CLIENT_KEYS`, `OPERATION_LISTS`, `NAMED_PARTICIPANTS`, `REBASED_WAITS`
+    level 10  `MISSING_RECORDS`, `ALL_CLIENT_KEYS`, `OPERATION_LISTS`, `NAMED_PARTICIPANTS`, `COVERED_KEYS`,
+              `REBASED_WAITS`, `SINGLE_NODE_SNAPSHOTS`
 
 Each node announces its level at the start of every peer connection. Software that predates levels announces nothing,
 and is treated as level 1. When the leader is connected to every voter and all of them understand a level above the
