@@ -7,8 +7,8 @@ import sys
 from tests.support.world import PATIENCE_S
 
 
-async def outlast(*words: object) -> subprocess.CompletedProcess[str]:
+async def outlast(*words: object, within_s: float = PATIENCE_S) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-P", "-m", "outlast.cluster.cli", *map(str, words)]
     return await asyncio.to_thread(
-        subprocess.run, command, check=False, capture_output=True, text=True, timeout=PATIENCE_S
+        subprocess.run, command, check=False, capture_output=True, text=True, timeout=within_s
     )

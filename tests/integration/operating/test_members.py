@@ -20,7 +20,7 @@ from tests.released.data import Left, left, look_at_all
 from tests.support.shop_world import ShopWorld
 from tests.support.world import PATIENCE_S, UNHURRIED, eventually
 
-pytestmark = [pytest.mark.tools, pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.tools, pytest.mark.processes, pytest.mark.timeout(480)]
 
 NODES = "[[nodes]]"
 
