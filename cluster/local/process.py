@@ -165,6 +165,8 @@ class Process:
         self._owner = owner
         self._child: subprocess.Popen[bytes] | None = None
         self._identity: Identity | None = None
+        self._exit_status: int | None = None
+        """How the last run ended, as `Popen.returncode` gives it. None if it was started by another process."""
 
     @property
     def identity(self) -> Identity | None:
@@ -173,7 +175,7 @@ class Process:
             return self._identity
         if self._child is not None:
             # The child has exited, so reaping it does not block.
-            self._child.wait()
+            self._exit_status = self._child.wait()
             self._child = None
         return None
 
@@ -206,7 +208,7 @@ class Process:
     def adopt(self, identity: Identity | None) -> None:
         """Take over an instance of this program that another process started, unless one is already running here."""
         if identity != self._identity and not self.alive:
-            self._identity = identity
+            self._identity, self._exit_status = identity, None
 
     def spawn(self, *more: str) -> Identity:
         """Start the process, with `more` arguments for this run. Raises `ProcessTrouble` on failure or if it runs."""
@@ -237,7 +239,7 @@ class Process:
         # Even a child that exited immediately has an entry in /proc until it is reaped.
         stat = _stat(self._child.pid)
         assert stat is not None, "a child that was not waited for is found in /proc"
-        self._identity = Identity(self._child.pid, stat.started)
+        self._identity, self._exit_status = Identity(self._child.pid, stat.started), None
         return self._identity
 
     async def kill(self) -> bool:
@@ -309,11 +311,13 @@ class Process:
         return "\n".join(text.splitlines()[-lines:])
 
     def last_words(self) -> str:
-        """The likely reason for the exit: the last warning or error in the log, or otherwise its last line."""
+        """The likely reason for the exit: a fatal signal, or otherwise the last warning or error in the log."""
+        if not self.alive and self._exit_status is not None and self._exit_status < 0:
+            return f"it was killed by signal {-self._exit_status}"
         lines = self.log_tail(20).splitlines()
         # Connections that are closed during the exit are logged after the reason.
         grave = (line for line in reversed(lines) if not any(f" {level} " in line for level in ("DEBUG", "INFO")))
-        return next(grave, lines[-1] if lines else "").strip()
+        return next(grave, "").strip() or "its log gives no reason"
 
 
 def arguments(*parts: object) -> tuple[str, ...]:

@@ -15,16 +15,29 @@ REASON = f"{AT} CRITICAL outlast.coordinator: node n2 stops: its log is not here
 @pytest.mark.parametrize(
     ("log", "words"),
     [
-        ("", ""),
+        ("", "its log gives no reason"),
         (f"{AT} INFO a: it listens\n{REASON}\n{AT} INFO b: lost the connection to n1\n", REASON),
         (f"{REASON}\nKeyError: 'x'\n", "KeyError: 'x'"),
-        (f"{AT} INFO a: it begins\n", f"{AT} INFO a: it begins"),
+        (f"{AT} INFO a: it begins\n", "its log gives no reason"),
     ],
-    ids=["nothing", "a connection is closed after it", "a defect", "killed"],
+    ids=["empty log", "a connection is closed after it", "unhandled exception", "only routine lines"],
 )
 def test_last_words_finds_the_reason_for_the_exit(tmp_path, log, words):
     (tmp_path / "log.txt").write_text(log)
     assert Process("n2", Program(module="m", arguments=(), log=tmp_path / "log.txt"), owner=None).last_words() == words
+
+
+async def test_last_words_names_a_fatal_signal_of_the_last_run_only(tmp_path):
+    log = tmp_path / "log.txt"
+    log.write_text(f"{AT} WARNING a: the disk is slow\n")
+    process = Process("n2", Program(module="timeit", arguments=(), log=log), owner=None)
+    process.spawn("import signal; signal.pause()")
+    await process.kill()
+    assert process.last_words() == "it was killed by signal 9"
+
+    process.spawn("raise KeyError('x')")
+    await process.gone(within_s=30)
+    assert process.last_words() == "KeyError: 'x'"
 
 
 def test_a_process_is_alive_until_its_last_thread_has_exited():
