@@ -115,10 +115,12 @@ class RunningCall:
 
     def fail(self, code: str, what: str) -> Refuse:
         """Records a mistake, and returns the refusal that names it. what: continues the function's name."""
-        refusal = Refuse(f"{code}: {self.name} {what}")
+        reason = f"{code}: {self.name} {what}"
+        refusal = Refuse(reason)
         if self.mistake is None:
             self.mistake = refusal
-            _log.error("%s fails: %s", _named(self.branch), refusal.reason)
+            # A refusal truncates a long reason, whose end is the advice, so the log gets the whole text.
+            _log.error("%s fails: %s", _named(self.branch), reason)
         return refusal
 
     def alarm(
