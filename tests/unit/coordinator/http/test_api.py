@@ -12,6 +12,7 @@ from urllib.parse import urlencode
 
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -601,6 +602,32 @@ async def test_a_body_that_trickles_in_is_cut_off(
     head = await reader.readuntil(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 408 ")
     writer.close()
+
+
+@pytest.mark.parametrize(
+    ("status", "key", "started", "warnings"),
+    [(301, "order-17", 0, 1), (302, "order-17", 0, 1), (307, "order-17", 1, 0), (301, None, 0, 0)],
+)
+async def test_a_submission_that_a_redirect_turns_into_a_listing_is_logged(
+    shop, caplog, status, key, started, warnings
+):
+    async def redirect(request):
+        return web.Response(status=status, headers={"Location": shop.url + request.path})
+
+    headers = {} if key is None else {"Idempotency-Key": key}
+    async with RawTestServer(redirect) as proxy:
+        for _ in range(2):
+            async with shop.session.post(proxy.make_url("/v1/transactions"), json=body(), headers=headers) as response:
+                assert response.status == 200
+
+    assert len((await shop.call("GET", "/v1/transactions")).json["transactions"]) == started
+    assert caplog.text.count("Idempotency-Key 'order-17', and started no transaction") == warnings
+
+
+async def test_a_filtered_listing_is_not_mistaken_for_a_submission(shop, caplog):
+    reply = await shop.call("GET", "/v1/transactions?key=order-17", headers={"Idempotency-Key": "order-17"})
+    assert reply.status == 200
+    assert "started no transaction" not in caplog.text
 
 
 async def test_a_disconnect_during_the_body_is_not_a_server_error(
