@@ -257,7 +257,7 @@ def status_arguments(command: argparse.ArgumentParser) -> None:
         command,
         "outlast status",
         "outlast status --json | jq .leader",
-        "outlast status --url https://host1:7001 --ca ca.pem --token-file token",
+        "outlast status --url https://host1:7001 --ca ca.pem --token-file caller-admin.token",
     )
     command.add_argument(
         "--wait", type=an_amount, default=2.0, metavar="S", help="seconds to wait for a leader (%(default)g)"
