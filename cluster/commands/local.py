@@ -123,6 +123,8 @@ async def _up(arguments: argparse.Namespace) -> int:
             cluster.leave()
         await _announce(cluster, arguments)
         if arguments.detach:
+            started = {*cluster.nodes, *(_SHOP if arguments.shop else ())}
+            _report_exits(started - _alive(cluster), data)
             return OK
         try:
             await _keep(cluster, data)
@@ -173,11 +175,9 @@ async def _announce(cluster: LocalCluster, arguments: argparse.Namespace) -> Non
         print_json(_document(running, leader.node))
         return
     print(f"{leader.node} leads the cluster {cluster.name}:")
-    rows = [(node, f"{cluster.url(node)}   pid {cluster.process(node).pid}") for node in cluster.nodes]
-    rows += [
-        (name, f"{service.url}   {'not running' if service.pid is None else f'pid {service.pid}'}")
-        for name, service in cluster.services.items()
-    ]
+    processes = [(node, cluster.url(node), cluster.process(node).pid) for node in cluster.nodes]
+    processes += [(name, service.url, service.pid) for name, service in cluster.services.items()]
+    rows = [(name, f"{url}   {'not running' if pid is None else f'pid {pid}'}") for name, url, pid in processes]
     _print_table(rows, (10,))
     print(f"\nWeb UI: {leader.url}/")
     if cluster.token is not None:
@@ -236,11 +236,15 @@ async def _keep(cluster: LocalCluster, data: Path) -> None:
             say("stopped by `outlast down`", on_stderr=True)
             return
         now = _alive(cluster)
-        for name in sorted(alive - now):
-            say(f"{name} has exited; restart it with `outlast start {name}{_where(data)}`", on_stderr=True)
+        _report_exits(alive - now, data)
         for name in sorted(now - alive):
             say(f"{name} is running again" if name in known else f"{name} is running", on_stderr=True)
         alive, known = now, known | now
+
+
+def _report_exits(names: set[str], data: Path) -> None:
+    for name in sorted(names):
+        say(f"{name} has exited; restart it with `outlast start {name}{_where(data)}`", on_stderr=True)
 
 
 def _alive(cluster: LocalCluster) -> set[str]:

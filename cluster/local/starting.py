@@ -128,7 +128,7 @@ class _Start:
         process, log, now_s = self.process, self.process.program.log, time.monotonic()
         if not process.alive:
             said = process.last_words()
-            raise ProcessTrouble(f"{process.name} exited before it started listening: {said} (see {log})")
+            raise ProcessTrouble(f"{process.name} exited during startup: {said} (see {log})")
         if now_s - self._began_s > LONGEST_S:
             raise TooLate(f"{process.name} is busy, but is still not listening after {LONGEST_S:g} s; its log is {log}")
         if now_s - self._judged_s > IDLE_S:

@@ -242,7 +242,7 @@ async def test_a_node_that_ends_at_once_is_reported(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path / "c", nodes=1)
     cluster.lay_out()
     (cluster.data / "n1" / "data").write_text("in the way")
-    with pytest.raises(ProcessTrouble, match=r"n1 exited before it started listening: .*log\.txt"):
+    with pytest.raises(ProcessTrouble, match=r"n1 exited during startup: .*log\.txt"):
         async with cluster:
             pytest.fail("it started")
     assert cluster.running == ()
@@ -424,6 +424,34 @@ def test_a_participant_waiting_for_the_cluster_can_be_stopped(tmp_path: Path) ->
         early.terminate()
         assert early.wait(30) == 0
         assert "Traceback" not in early.stderr.read()
+
+
+KILLS_N3_WHILE_THE_SHOP_STARTS = """
+import sys
+from outlast.cluster.cli import main
+from outlast.cluster.commands import local
+
+async def kill_and_start(cluster, *arguments, start_shop=local._start_shop, **options):
+    await cluster.process("n3").kill()
+    await start_shop(cluster, *arguments, **options)
+
+local._start_shop = kill_and_start
+sys.exit(main(sys.argv[1:]))
+"""
+
+
+def test_a_detached_start_reports_a_node_that_has_died_meanwhile(tmp_path):
+    data = tmp_path / "c"
+    command = [sys.executable, "-P", "-c", KILLS_N3_WHILE_THE_SHOP_STARTS, "up", "--shop", "--detach", "--data", data]
+    try:
+        done = subprocess.run(command, check=True, capture_output=True, text=True, timeout=180)
+        assert re.search(r"n3 +http://\S+ +not running", done.stdout)
+        assert re.findall(r"(\w+) has exited; restart it", done.stderr) == ["n3"]
+
+        outlast("down", "--data", data)
+        assert "has exited" not in outlast("up", "--detach", "--data", data).stderr, "the shop was not started"
+    finally:
+        outlast("down", "--data", data)
 
 
 def test_the_example_that_up_prints_works(tmp_path: Path) -> None:

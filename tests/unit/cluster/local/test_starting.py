@@ -72,7 +72,7 @@ async def test_another_server_on_the_port_is_not_mistaken_for_the_process(
     tmp_path: Path, scripted: ScriptedParticipant
 ) -> None:
     """Two that are started at the same moment both find the port free."""
-    with pytest.raises(ProcessTrouble, match=r"n1 exited before it started listening: .*in use"):
+    with pytest.raises(ProcessTrouble, match=r"n1 exited during startup: .*in use"):
         await start(tmp_path, SERVES, port=scripted.port)
     assert scripted.heard
 
@@ -83,7 +83,7 @@ async def test_the_same_port_on_another_address_is_not_a_conflict(tmp_path: Path
 
 
 async def test_an_early_exit_is_reported_with_its_reason(tmp_path: Path) -> None:
-    with pytest.raises(ProcessTrouble, match="n1 exited before it started listening: SystemExit: no room"):
+    with pytest.raises(ProcessTrouble, match="n1 exited during startup: SystemExit: no room"):
         await start(tmp_path, "raise SystemExit('no room')")
 
 
