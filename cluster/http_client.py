@@ -62,6 +62,7 @@ class ApiResponse(NamedTuple):
     status: int
     body: Any
     retry_after_s: float | None = None
+    location: str | None = None
 
     @property
     def code(self) -> str | None:
@@ -72,6 +73,8 @@ class ApiResponse(NamedTuple):
     @property
     def trouble(self) -> str:
         """The message of a problem document, in one line."""
+        if 300 <= self.status < 400 and self.location is not None:
+            return f"status {self.status}: the server redirects to {self.location!r:.200}; correct the URL"
         if isinstance(self.body, dict):
             return str(self.body.get("detail") or self.body.get("title") or f"status {self.status}")
         return f"status {self.status}"
@@ -333,7 +336,8 @@ async def _answer(url: str, response: aiohttp.ClientResponse) -> ApiResponse:
             response.close()
             raise Unreachable(f"the response from {url} is larger than {MAX_ANSWER_BYTES} bytes")
     body = _parsed(bytes(text))
-    return ApiResponse(response.status, body, retry_after_s(body, response.headers.get("Retry-After", "")))
+    pause_s = retry_after_s(body, response.headers.get("Retry-After", ""))
+    return ApiResponse(response.status, body, pause_s, response.headers.get("Location"))
 
 
 def _parsed(text: bytes) -> Any:

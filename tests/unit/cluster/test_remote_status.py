@@ -4,6 +4,10 @@ import asyncio
 import sys
 from subprocess import PIPE
 
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
 from tests.support.nodes import configs, running
 from tests.support.participants import ScriptedParticipant, http
 
@@ -20,3 +24,18 @@ async def test_status_prefers_a_node_that_is_ready():
             output, _ = await command.communicate()
         assert waiting.heard
     assert (command.returncode, output.decode().splitlines()[0]) == (0, f"cluster test, {view['node']} leads")
+
+
+@pytest.mark.parametrize("words", [["status"], ["tx", "list"], ["participants", "remove", "stock"]])
+async def test_a_redirect_is_an_error_that_names_its_target(words):
+    async def redirect(request):
+        return web.Response(status=301, headers={"Location": str(request.url.with_scheme("https"))})
+
+    async with RawTestServer(redirect) as proxy:
+        arguments = [*words, "--url", f"http://127.0.0.1:{proxy.port}"]
+        command = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "outlast.cluster.cli", *arguments, stderr=PIPE
+        )
+        _, errors = await command.communicate()
+        assert command.returncode != 0
+        assert f"status 301: the server redirects to 'https://127.0.0.1:{proxy.port}/v1/" in errors.decode()
