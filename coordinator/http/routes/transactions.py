@@ -1,13 +1,10 @@
 """Serves `/v1/transactions` and `/v1/outcomes`, which submit, query, complete, abort and resolve transactions."""
 
 import asyncio
-import logging
 import random
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
-
-from outlast.cluster.replication.network.log_limiter import LogLimiter
 
 from ...callers import Role
 from ...errors import BadRequest, Conflict, NoLeader, NotFound, NotLeader, OutcomeUnknown, Unprocessable
@@ -24,10 +21,9 @@ from .. import rendering
 from ..exchange import HttpResponse, Request, Route, answer, in_json, refusal
 from ..parsing import requests as parsing
 from ..permissions import require_event, require_own_transaction, require_participants
+from ..redirects import RedirectWarnings
 from .route_group import Parts, RouteGroup
 from .submission import Submission
-
-_log = logging.getLogger(__name__)
 
 KEY_HEADER: Final = "Idempotency-Key"
 WAIT_HEADER: Final = "Outlast-Wait-Ms"
@@ -52,7 +48,7 @@ class Transactions(RouteGroup):
     def __init__(self, parts: Parts, rng: random.Random) -> None:
         super().__init__(parts)
         self._rng = rng
-        self._warnings = LogLimiter(_log)
+        self._redirects = RedirectWarnings()
 
     def routes(self) -> list[Route]:
         """The routes of this group."""
@@ -163,7 +159,10 @@ class Transactions(RouteGroup):
 
         # The leader may wait for the participant's answer before it logs this.
         wait_s = ANSWERS_WITHIN_S + 2 * self._config.timing.proposal_timeout_s
-        return await self._relay.run(request, here, wait_s=wait_s)
+        response = await self._relay.run(request, here, wait_s=wait_s)
+        if response.status == 200:
+            self._redirects.check_completion(request)
+        return response
 
     async def _commit(self, request: Request) -> HttpResponse:
         gid = request.parts["gid"]
@@ -242,22 +241,8 @@ class Transactions(RouteGroup):
         far_enough = wait == "none" or (wait == "decided" and txn.decision is not None) or txn.ended_at is not None
         return self._transaction(txn, status=200 if far_enough else 202, waiting=waiting)
 
-    def _warn_if_redirected(self, request: Request) -> None:
-        """Log a listing that was probably a submission, until a redirect changed its method.
-
-        The request is still answered, because a client may send the header with all of its requests.
-        """
-        if request.method == "GET" and not request.query and (key := request.headers.get(KEY_HEADER)):
-            self._warnings.warn(
-                request.caller.name,
-                "redirected",
-                f"GET /v1/transactions was sent with the {KEY_HEADER} {key[: self._limits.max_key_length]!r}, and"
-                " started no transaction. If the client meant to submit one, a redirect has probably changed its POST"
-                " into a GET: give the client the final URL, for example with https:// instead of http://",
-            )
-
     async def _list(self, request: Request) -> HttpResponse:
-        self._warn_if_redirected(request)
+        self._redirects.check_listing(request, request.headers.get(KEY_HEADER))
         page = parsing.page(request.query, self._limits)
         page = replace(page, wanted=replace(page.wanted, only_among=request.caller.participants))
         if page.after is not None and self._ledger.own_gid(page.after) is None:

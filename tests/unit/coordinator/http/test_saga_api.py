@@ -1,11 +1,13 @@
 """Sagas over HTTP on a real node: submitting, watching, completing, cancelling, signed links and stuck sagas."""
 
+import asyncio
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
 from datetime import datetime
 
 import pytest
+from yarl import URL
 
 from outlast import Operations, Saga, Started
 from outlast.coordinator.client import Client, Conflict, InvalidRequest
@@ -121,6 +123,33 @@ async def test_a_step_can_be_completed_without_a_result(shop, scripted):
 
     await eventually(completed)
     assert (await shop.show(gid))["decision"] == "commit"
+
+
+@pytest.mark.parametrize(
+    ("headers", "body", "is_logged"),
+    [
+        ("Content-Type: application/json\r\n", "", True),  # what `curl -L -X POST` sends after a redirect
+        ("", "", True),
+        ("Content-Length: 0\r\n", "", False),
+        ("Content-Length: 2\r\n", "{}", False),
+        ("Transfer-Encoding: chunked\r\n", "2\r\n{}\r\n0\r\n\r\n", False),
+    ],
+)
+async def test_an_approval_that_may_have_lost_its_body_is_logged(shop, scripted, caplog, headers, body, is_logged):
+    scripted.rule = about("parcel", saying({"state": "started"}))
+    gid = (await begun(shop, wait="none")).json["gid"]
+    url = URL(shop.url)
+    start = f"POST /v1/transactions/{gid}/branches/parcel/complete HTTP/1.1\r\nHost: {url.authority}\r\n"
+
+    async def approved():
+        reader, writer = await asyncio.open_connection(url.host, url.port)
+        with closing(writer):
+            writer.write(f"{start}{headers}\r\n{body}".encode())
+            return b" 200 " in await reader.readline()
+
+    await eventually(approved)
+    assert (await shop.show(gid))["decision"] == "commit"
+    assert (f"the step parcel of {gid} was approved by a request without a body" in caplog.text) == is_logged
 
 
 async def test_a_started_step_can_be_refused(shop, scripted):
