@@ -311,7 +311,7 @@ def _unreachable(url: str, error: Exception, silence: str) -> Unreachable:
             return Unreachable(f"{url} {silence}")
         case aiohttp.ClientConnectorCertificateError():
             why = error.certificate_error
-            options = "specify the CA to trust with --ca, or with --participant-ca for participants"
+            options = "specify the CA to trust: --ca for nodes, --participant-ca for participants"
             return Unverified(f"the certificate of {url} could not be verified ({why}); {options}")
         case aiohttp.ClientConnectorError():
             return NotConnected(f"{url} cannot be reached: {why_unanswered(error)}")

@@ -43,6 +43,6 @@ class RedirectWarnings:
             self._limiter.warn(
                 request.caller.name,
                 step,
-                f"the step {step} was approved by a request without a body. If that was intended, send {{}} to avoid"
-                f" this warning. Otherwise, a redirect has probably dropped a refusal or a result: {_REMEDY}",
+                f"a request without a body was accepted as an approval of the step {step}. If that was intended, send"
+                f" {{}} to avoid this warning. Otherwise, a redirect has probably dropped the body: {_REMEDY}",
             )

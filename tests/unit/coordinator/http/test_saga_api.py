@@ -149,7 +149,7 @@ async def test_an_approval_that_may_have_lost_its_body_is_logged(shop, scripted,
 
     await eventually(approved)
     assert (await shop.show(gid))["decision"] == "commit"
-    assert (f"the step parcel of {gid} was approved by a request without a body" in caplog.text) == is_logged
+    assert (f"accepted as an approval of the step parcel of {gid}" in caplog.text) == is_logged
 
 
 async def test_a_started_step_can_be_refused(shop, scripted):
