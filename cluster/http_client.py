@@ -57,12 +57,11 @@ class NotConnected(Unreachable):
 
 
 class ApiResponse(NamedTuple):
-    """The response to a request. `body` is the parsed JSON, or text if the body was not JSON."""
+    """The response to a request. `body` is the parsed JSON, or else text. For a redirect, it is a problem document."""
 
     status: int
     body: Any
     retry_after_s: float | None = None
-    location: str | None = None
 
     @property
     def code(self) -> str | None:
@@ -73,8 +72,6 @@ class ApiResponse(NamedTuple):
     @property
     def trouble(self) -> str:
         """The message of a problem document, in one line."""
-        if 300 <= self.status < 400 and self.location is not None:
-            return f"status {self.status}: the server redirects to {self.location!r:.200}; correct the URL"
         if isinstance(self.body, dict):
             return str(self.body.get("detail") or self.body.get("title") or f"status {self.status}")
         return f"status {self.status}"
@@ -336,8 +333,10 @@ async def _answer(url: str, response: aiohttp.ClientResponse) -> ApiResponse:
             response.close()
             raise Unreachable(f"the response from {url} is larger than {MAX_ANSWER_BYTES} bytes")
     body = _parsed(bytes(text))
-    pause_s = retry_after_s(body, response.headers.get("Retry-After", ""))
-    return ApiResponse(response.status, body, pause_s, response.headers.get("Location"))
+    if 300 <= response.status < 400 and (target := response.headers.get("Location")):
+        # A redirect comes from a proxy, whose own body would not tell the user what to change.
+        body = {"detail": f"status {response.status}: the server redirects to {target!r:.200}; correct the URL"}
+    return ApiResponse(response.status, body, retry_after_s(body, response.headers.get("Retry-After", "")))
 
 
 def _parsed(text: bytes) -> Any:
