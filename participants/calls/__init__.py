@@ -30,6 +30,7 @@
     outside_writes       sees writes that bypass the branch
     intended_writes      `outside_branch`, which declares such writes as intended
     drivers              reports the statements on a database driver's own connections
+    extension_drivers    does the same for psycopg2 and `sqlite3`, whose classes are written in C
     write_recognition    tells from the text of a statement whether it writes
 
 The same check for a missing `await` applies to an application-managed transaction:

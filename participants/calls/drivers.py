@@ -1,7 +1,7 @@
 """Reports the statements that an application sends through a database driver's own connections.
 
-A driver is watched only once the application has imported it. `sqlite3` and `psycopg2` cannot be watched, because
-their classes are written in C. `aiosqlite` and `peewee` are listed because they are common ways to use those two.
+A driver is watched only once the application has imported it. This module wraps classes that are written in Python,
+and `extension_drivers` covers the C classes of psycopg2 and `sqlite3`.
 """
 
 import sys
@@ -18,8 +18,10 @@ Observer = Callable[[str, object], None]
 
 _SQL_PARAMETERS: Final = ("query", "sql", "command", "statement", "sql_script")
 
-_COPIES: Final = frozenset({"copy_records_to_table", "copy_to_table"})
+_COPIES: Final = frozenset({"copy_from", "copy_records_to_table", "copy_to_table"})
 """Methods that take the name of a table instead of a statement."""
+
+PSYCOPG2_METHODS: Final = ("copy_expert", "copy_from", "execute", "executemany")
 
 _unwatched: Final[dict[tuple[str, str], tuple[str, ...]]] = {
     ("aiomysql", "Connection"): ("query",),
@@ -34,7 +36,8 @@ _unwatched: Final[dict[tuple[str, str], tuple[str, ...]]] = {
         "fetchmany",
         "fetchrow",
         "fetchval",
-        *_COPIES,
+        "copy_records_to_table",
+        "copy_to_table",
     ),
     ("asyncpg.prepared_stmt", "PreparedStatement"): (
         "cursor",
@@ -48,6 +51,10 @@ _unwatched: Final[dict[tuple[str, str], tuple[str, ...]]] = {
     ("peewee", "Database"): ("execute_sql",),
     ("psycopg", "AsyncCursor"): ("copy", "execute", "executemany", "stream"),
     ("psycopg", "Cursor"): ("copy", "execute", "executemany", "stream"),
+    ("psycopg2.extras", "DictCursor"): PSYCOPG2_METHODS,
+    ("psycopg2.extras", "LoggingCursor"): PSYCOPG2_METHODS,
+    ("psycopg2.extras", "NamedTupleCursor"): PSYCOPG2_METHODS,
+    ("psycopg2.extras", "RealDictCursor"): PSYCOPG2_METHODS,
     ("pymysql.connections", "Connection"): ("query",),
 }
 """The methods that send a statement, by module and class."""
@@ -73,7 +80,7 @@ def watch_drivers(observe: Observer) -> bool:
         found = True
         for method in _unwatched.pop((module, name), ()):  # another thread may have been faster
             if hasattr(owner, method):  # older versions lack some
-                wrap_method(owner, method, partial(_observed, module, method, observe))
+                wrap_method(owner, method, partial(observed, module, method, observe))
     return found
 
 
@@ -81,7 +88,8 @@ def _is_mock(method: object) -> bool:
     return hasattr(method, "assert_called")
 
 
-def _observed(module: str, name: str, observe: Observer, method: Method) -> Method:
+def observed(module: str, name: str, observe: Observer, method: Method) -> Method:
+    """Wraps the method `name` of a class in `module`, so that `observe` sees each statement before it runs."""
     library, is_statement = module.partition(".")[0], module == "asyncpg.prepared_stmt"
 
     def report(owner: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> None:

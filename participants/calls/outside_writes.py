@@ -21,6 +21,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from .drivers import watch_drivers
+from .extension_drivers import watch_extension_drivers
 from .intended_writes import outside_blocks
 from .patching import Method, wrap_method
 from .running import OutsideWrites, RunningCall, current_call
@@ -51,6 +52,8 @@ def watch_libraries() -> None:
     if "sqlalchemy" in sys.modules:
         _watch_sqlalchemy()
     if watch_drivers(_check_driver):
+        _watch_threads()
+    if watch_extension_drivers(_check_driver, lambda: _watched_call() is not None):
         _watch_threads()
 
 

@@ -2,13 +2,14 @@
 
 from collections.abc import Callable
 from inspect import getattr_static
+from types import ModuleType
 from typing import Any
 
 Method = Callable[..., Any]
 
 
-def wrap_method(owner: type, name: str, wrap: Callable[[Method], Method]) -> None:
-    """Replaces a method of `owner` with `wrap(method)`, for the rest of the process.
+def wrap_method(owner: type | ModuleType, name: str, wrap: Callable[[Method], Method]) -> None:
+    """Replaces a method or function of `owner` with `wrap(method)`, for the rest of the process.
 
     OpenTelemetry and other tracers patch methods with `wrapt`, and can remove a patch only while it is the outermost.
     So the new wrapper goes beneath theirs.

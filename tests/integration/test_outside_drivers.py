@@ -2,7 +2,10 @@
 
 import asyncio
 import inspect
+import io
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing, nullcontext
 from unittest.mock import Mock, patch
 
@@ -178,6 +181,139 @@ async def test_peewee(postgres_bench, alarms, gifts):
 
     await check(postgres_bench, alarms, "peewee", run)
     assert balance() == 103
+
+
+async def test_sqlite3(postgres_bench, alarms, gifts):
+    path, balance = gifts
+
+    def on_the_connection(sql):
+        with closing(sqlite3.connect(path)) as connection, connection:
+            connection.execute(sql)
+
+    def on_a_cursor(sql):
+        with closing(sqlite3.connect(database=path, isolation_level=None)) as connection:
+            connection.cursor().executescript(sql)
+
+    await check(postgres_bench, alarms, "sqlite3", on_the_connection)
+    await check(postgres_bench, alarms, "sqlite3", on_a_cursor)
+    assert balance() == 106
+
+
+async def test_sqlite3_gives_the_same_results_in_an_operation(postgres_bench, alarms, tmp_path):
+    class Own(sqlite3.Connection):
+        pass
+
+    def program(name):
+        with closing(sqlite3.connect(tmp_path / name, 1.0)) as connection:
+            connection.row_factory = sqlite3.Row
+            connection.execute("CREATE TABLE t(n UNIQUE)")
+            count = connection.executemany("INSERT INTO t VALUES (?)", ((n,) for n in range(3))).rowcount
+            with pytest.raises(sqlite3.IntegrityError), connection:
+                connection.cursor().execute("INSERT INTO t VALUES (:n)", {"n": 1})
+            rows = [dict(row) for row in connection.cursor().execute("SELECT count(*) AS n FROM t")]
+            chosen = type(connection.cursor(factory=sqlite3.Cursor))
+        with closing(sqlite3.connect(tmp_path / name, factory=Own)) as own:
+            return count, rows, chosen, type(own), isinstance(connection, sqlite3.Connection)
+
+    results = []
+    work = paying_and(lambda name: results.append(program(name)), "inside.db")
+    assert await run_as(postgres_bench, "operation", work) is None
+    assert results == [program("outside.db")] == [(3, [{"n": 0}], sqlite3.Cursor, Own, True)]
+    assert len(alarms()) == 1
+
+
+@pytest.mark.parametrize("name", [":memory:", "", "file::memory:?cache=shared", "file:scratch?mode=memory"])
+async def test_a_temporary_sqlite3_database_raises_no_alarm(postgres_bench, alarms, name):
+    def run(sql):
+        with closing(sqlite3.connect(name, uri=True)) as connection:
+            connection.execute(sql)
+
+    assert await run_as(postgres_bench, "operation", paying_and(run, "CREATE TABLE scratch(n)")) is None
+    assert alarms() == []
+
+
+@pytest.fixture
+def psycopg2():
+    pytest.importorskip("psycopg2.extras")
+    return pytest.importorskip("psycopg2")
+
+
+@pytest.mark.parametrize("cursor", [None, "DictCursor", "NamedTupleCursor", "RealDictCursor"])
+async def test_psycopg2(postgres_bench, alarms, psycopg2, cursor):
+    factory = cursor and getattr(psycopg2.extras, cursor)
+
+    def run(sql):
+        with closing(psycopg2.connect(postgres_bench.dsn, cursor_factory=factory)) as connection, connection:
+            connection.cursor().execute(sql)
+
+    await check(postgres_bench, alarms, "psycopg2", run)
+    assert await postgres_bench.balance("bob") == 103
+
+
+async def test_other_ways_to_write_with_psycopg2(postgres_bench, alarms, psycopg2):
+    insert = "INSERT INTO account VALUES "
+    writes = [
+        lambda cursor: cursor.executemany(insert + "(%s, %s)", [("dee", 5)]),
+        lambda cursor: psycopg2.extras.execute_values(cursor, insert + "%s", [("eve", 5)]),
+        lambda cursor: cursor.copy_from(io.StringIO("fay\t5\n"), "account"),
+        lambda cursor: cursor.copy_expert("COPY account FROM STDIN", io.StringIO("gus\t5\n")),
+    ]
+
+    def run(write):
+        with closing(psycopg2.connect(postgres_bench.dsn)) as connection, connection:
+            write(connection.cursor())
+
+    for write in writes:
+        assert await run_as(postgres_bench, "operation", paying_and(run, write)) is None
+        assert len(alarms()) == 1
+    assert [await postgres_bench.balance(name) for name in ("dee", "eve", "fay", "gus")] == [5] * 4
+
+
+async def test_psycopg2_keeps_the_cursor_class_of_a_connection_subclass(postgres_bench, psycopg2):
+    assert await run_as(postgres_bench, "operation", paying_and(str, READ)) is None
+    factory = psycopg2.extras.RealDictConnection
+    with closing(psycopg2.connect(postgres_bench.dsn, connection_factory=factory)) as connection:
+        cursor = connection.cursor()
+        cursor.execute(READ)
+        assert cursor.fetchall() == [{"balance": 100}]
+
+
+POOL_OPENED_AT_STARTUP = """
+import sqlite3, sys
+from unittest.mock import patch
+from psycopg2.pool import ThreadedConnectionPool
+from outlast import Operations
+from outlast.testing import rehearse
+
+pool, operations = ThreadedConnectionPool(1, 1, sys.argv[1]), Operations()
+
+@operations.operation
+def note(branch, *, mocked: bool):
+    if mocked:
+        assert sqlite3.connect("audit.db") == "a fake"
+        return
+    with pool.getconn() as connection:
+        connection.cursor().execute("CREATE TEMPORARY TABLE IF NOT EXISTS audit()")
+    pool.putconn(connection)
+
+@note.undo
+def erase(branch, done):
+    pass
+
+schema = "CREATE TABLE note(id TEXT PRIMARY KEY NOT NULL)"
+with patch("sqlite3.connect", lambda path: "a fake"):
+    rehearse("notes.db", operations, {"op": "note", "mocked": True}, first_schema=schema)
+rehearse("notes.db", operations, {"op": "note", "mocked": False}, first_schema=schema)
+"""
+
+
+@pytest.mark.usefixtures("psycopg2")
+def test_a_psycopg2_pool_that_is_older_than_the_first_call(dsn, tmp_path):
+    """A driver is set up once per process, so this test needs a process of its own."""
+    command = [sys.executable, "-c", POOL_OPENED_AT_STARTUP, dsn]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "note wrote through a separate psycopg2 connection" in done.stderr
 
 
 async def test_every_kind_of_function_is_watched(postgres_bench, alarms):
