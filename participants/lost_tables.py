@@ -50,5 +50,7 @@ def report_created(tables: Iterable[str], existing: Collection[str]) -> None:
             )
         elif any(not name.startswith(("outlast_", "sqlite_")) for name in existing):
             _log.info(
-                "created table %s; if this is not the first start, it was dropped and its records are lost", table
+                "created table %s, which is expected on the first start or after an upgrade. Otherwise, the table was"
+                " dropped and its records are lost",
+                table,
             )

@@ -51,7 +51,6 @@ of the two functions. They take the same parameters as a compensation:
 Functions registered with `on` handle the events that other services publish (see `participants.events`).
 """
 
-import inspect
 import logging
 import typing
 from collections.abc import Callable, Collection, Coroutine
@@ -85,6 +84,8 @@ from .calls.outcomes import Started as Started  # noqa: PLC0414  # likewise
 from .calls.placement import placement_of
 from .calls.running import OutsideWrites, RunningCall
 from .calls.thread_pool import ThreadPool
+from .calls.validate_call import SecondValidation, has_validate_call
+from .calls.wrappers import has_only_decorators_of, hints_of, name_of, signature_of, warn_if_decorated_later
 from .events.event import EventKey as EventKey  # noqa: PLC0414  # likewise
 from .events.payload import data_of
 from .failed_operations import remember
@@ -141,6 +142,8 @@ class Operations:
         self._operations: dict[str, _Operation] = {}
         self._batched: dict[str, _Operation] = {}
         """The handlers that accept batches, by the name of the operation that carries a batch."""
+        self._unchecked: list[Callable[..., Any]] = []
+        """The functions whose outer decorators are checked when the next payload arrives."""
         self.may_reserve = False
         """Whether any operation makes a reservation."""
         self.may_leave_traces = False
@@ -171,7 +174,7 @@ class Operations:
             raise TypeError(f"{name.name!r} is a declaration: register its function with `implement`")
 
         def register(function: Callable[..., Any]) -> Any:
-            chosen = name if isinstance(name, str) else function.__name__
+            chosen = name if isinstance(name, str) else name_of(function)
             return self._register(declaration_of(self._participant, chosen, function), function, undo_refused)
 
         return register(name) if callable(name) else register
@@ -193,6 +196,7 @@ class Operations:
         self._require_unused(name, as_topic=False)
         self._operations[name] = _Operation(f"operation {name!r}", name, self._adapted(function), self._threads)
         self._operations[name].undo_refused = undo_refused
+        self._unchecked.append(function)
         if declared.participant:  # otherwise, callers use payloads and read the result as plain JSON
             self._operations[name].add_result_type(declared.hints.get("return", Any))
         self.may_leave_traces = self.may_leave_traces or undo_refused
@@ -216,6 +220,7 @@ class Operations:
             self._operations[topic] = _Operation(
                 f"the handler of {topic!r}", topic, self._adapted(function), self._threads, hears=True
             )
+            self._unchecked.append(function)
             if batch:
                 self._batched[batch_operation(topic)] = self._operations[topic]
             return function
@@ -277,6 +282,7 @@ class Operations:
                 )
             operation.after[what] = operation.followed_by(what, self._adapted(function), self._threads)
             operation.add_result_type(operation.after[what].done.hint)
+            self._unchecked.append(function)
             self.may_reserve = self.may_reserve or operation.reserves
             return function
 
@@ -328,6 +334,7 @@ class Operations:
         if operation.reserves:
             operation.require(After.CONFIRM)
             operation.require(After.CANCEL)
+            operation.require_generated(arguments)
         return operation.call(arguments, refusable=True)
 
     def call_step(self, payload: bytes, *, undoable: bool | None, refusable: bool = True) -> Call | BatchCall:
@@ -362,6 +369,8 @@ class Operations:
             )
         if undoable:
             operation.require(After.UNDO)
+        if undoable is not False:
+            operation.require_generated(arguments)
         return operation.call(arguments, refusable=refusable and not operation.hears)
 
     def call_after(self, what: After, payload: bytes, result: bytes | None) -> Call:
@@ -379,11 +388,10 @@ class Operations:
         after = operation.require(what)
         given = {key: value for key, value in arguments.items() if key in after.kinds}
         after.check(given, accepted=True)
-        left_out = {
-            key: operation.default(key) for key in after.kinds if key in operation.defaults and key not in given
-        }
+        omitted = [key for key in after.kinds if key in operation.defaults and key not in given]
+        left_out = {key: operation.default(key) for key in omitted if key not in after.own_defaults}
         unknown = sorted(arguments.keys() - operation.kinds.keys())
-        renamed = [(unknown, list(left_out))] if unknown and left_out else []
+        renamed = [(unknown, omitted)] if unknown and omitted else []
         stored = None if result is None else json_value(result)
         if any(each in bare_types(operation.returns) for each in bare_types(after.done.hint) if each is not NoneType):
             renamed += islice(renamed_fields(after.done.hint, stored), 1)
@@ -430,6 +438,10 @@ class Operations:
 
     def _asked_for(self, payload: bytes) -> "tuple[_Operation, dict[str, Any]]":
         """Returns the payload's operation and its unchecked arguments. Raises `Refuse`."""
+        if self._unchecked:
+            unchecked, self._unchecked = self._unchecked, []
+            for function in unchecked:
+                warn_if_decorated_later(function)
         name, arguments = _parsed(payload)
         operation = self._operations.get(name)
         if operation is None:
@@ -517,6 +529,12 @@ _HANDLER_HINTS: Final = {
 }
 """What to say if an event lacks a field for a handler's parameter with this name."""
 
+_USE_WRAPS: Final = "If the parameter belongs to a decorator's wrapper, add functools.wraps to the wrapper"
+_USE_BOUND_METHOD: Final = (
+    "If the function is a method, register it on an instance: operations.operation(stock.reserve)"
+)
+_USE_PARTIAL: Final = "If the parameter is a dependency and not a field of the payload, bind it with functools.partial"
+
 
 class _Operation:
     """A registered function and the types of its arguments. The first `given` parameters are not from the payload."""
@@ -527,14 +545,17 @@ class _Operation:
         "done",
         "field_defaults",
         "function",
+        "generated",
         "hears",
         "key_parameters",
         "kinds",
         "name",
+        "own_defaults",
         "placement",
         "required",
         "result_types",
         "returns",
+        "second_validation",
         "undo_refused",
     )
 
@@ -552,8 +573,8 @@ class _Operation:
         self.placement = placement_of(function, threads)
         self.after: dict[After, _Operation] = {}
         self.undo_refused, self.hears = False, hears
-        parameters = list(inspect.signature(function).parameters.values())[given:]
-        hints = typing.get_type_hints(function, include_extras=True)
+        parameters = list(signature_of(function).parameters.values())[given:]
+        hints = hints_of(function, include_extras=True)
         self.key_parameters = [parameter.name for parameter in parameters if _is_event_key(hints.get(parameter.name))]
         if self.key_parameters and not hears:
             raise TypeError(f"{what}: only an event handler can have a parameter of type EventKey")
@@ -564,19 +585,23 @@ class _Operation:
         self.defaults: dict[str, Any] = {}
         for parameter in parameters:
             if parameter.kind is parameter.VAR_KEYWORD:
-                raise TypeError(f"{what}: **{parameter.name} is not supported; declare one parameter for each field")
+                raise TypeError(
+                    f"{what}: **{parameter.name} is not supported; declare one parameter for each field. {_USE_WRAPS}"
+                )
             if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
-                raise TypeError(f"{what}: parameter {parameter.name!r} cannot be passed by keyword")
+                advice = f". {_USE_WRAPS}" if parameter.kind is parameter.VAR_POSITIONAL else ""
+                raise TypeError(f"{what}: parameter {parameter.name!r} cannot be passed by keyword{advice}")
             if parameter.name == "op":
                 raise TypeError(f"{what}: a parameter cannot be called 'op', which names the operation")
+            advice = _USE_BOUND_METHOD if parameter.name == "branch" else _USE_PARTIAL
             if parameter.name not in hints:
-                raise TypeError(f"{what}: parameter {parameter.name!r} needs an annotation, such as int")
+                raise TypeError(f"{what}: parameter {parameter.name!r} needs an annotation, such as int. {advice}")
             try:
                 self.kinds[parameter.name] = Converter(with_constraints_of(parameter.default, hints[parameter.name]))
             except TypeError as error:
                 raise TypeError(
                     f"{what}: a payload cannot be checked against the annotation {parameter.name}: "
-                    f"{hints[parameter.name]}: {error}"
+                    f"{hints[parameter.name]}: {error}. {advice}"
                 ) from error
             is_field = is_pydantic_field(parameter.default)
             if parameter.default is not parameter.empty and not (is_field and parameter.default.is_required()):
@@ -584,6 +609,11 @@ class _Operation:
         self.field_defaults = [name for name, default in self.defaults.items() if is_pydantic_field(default)]
         """The parameters such as `count: int = Field(1)`, for which Python would pass the `Field` object itself."""
         self.required = self.kinds.keys() - self.defaults.keys()
+        self.generated: set[str] = set()
+        """The parameters with a default such as `uuid4()`, which a function that follows this one also declares."""
+        self.own_defaults: set[str] = set()
+        """In a function that follows an operation: the parameters that do not need the operation's default."""
+        self.second_validation = SecondValidation(self.kinds) if has_validate_call(function) else None
 
     @property
     def reserves(self) -> bool:
@@ -608,7 +638,7 @@ class _Operation:
         """Binds the function to these arguments. Raises `Refuse` if they do not match its parameters."""
         self.check(arguments)
         for name in self.field_defaults:
-            if name not in arguments:
+            if name not in arguments and self.second_validation is None:  # `validate_call` applies them itself
                 arguments[name] = self.default(name)
         writes = self.outside_writes(refusable=refusable)
         check = self._check_result if self.result_types else None
@@ -640,16 +670,25 @@ class _Operation:
             raise Refuse(f"{_LACKS[what]}{self.name} has no {what.value}")
         return found
 
+    def require_generated(self, arguments: Collection[str]) -> None:
+        """Raises `Refuse` if a function that follows this operation would get a different default than it does."""
+        for name in sorted(self.generated.difference(arguments)):
+            raise Refuse(
+                f"bad_arguments: {self.name} needs {name}, because its default_factory would give its "
+                f"{' or '.join(each.value for each in self.after)} function a different value. Pass the argument, or "
+                "return the value and read it from `done`"
+            )
+
     def followed_by(self, after: After, function: Callable[..., Any], threads: ThreadPool) -> "_Operation":
         """Wraps a compensation, confirm or cancel of this operation. Raises `TypeError` on a signature mismatch."""
         what = f"{after.value} of {self.name!r}"
-        names = list(inspect.signature(function).parameters)
+        names = list(signature_of(function).parameters)
         if "done" in self.kinds:
             raise TypeError(f"{what}: the operation has a parameter 'done', but that name is reserved for its result")
         if names[1:2] != ["done"]:
             raise TypeError(f"{what}: its second parameter must be 'done', which receives the operation's result")
         found = _Operation(what, f"the {after.value} of {self.name}", function, threads, given=2)
-        bare_hints = typing.get_type_hints(self.function)  # without constraints and validators
+        bare_hints = hints_of(self.function)  # without constraints and validators
         for name, converter in found.kinds.items():
             if name not in self.kinds:
                 raise TypeError(f"{what}: the operation has no parameter {name!r}")
@@ -663,6 +702,14 @@ class _Operation:
             if converter.hint == bare.hint or (converter.is_plain and bare.is_plain):
                 found.kinds[name] = self.kinds[name]  # the same values, also if a validator has rounded them
         found.required = self.required & found.kinds.keys()
+        self.generated |= {name for name in self.field_defaults if name in found.kinds and _varies(self.defaults[name])}
+        if has_only_decorators_of(function, self.function):
+            # A decorator may supply an omitted argument to both functions. Passing the default would override it here.
+            found.own_defaults = {
+                name
+                for name, default in found.defaults.items()
+                if name in self.defaults and _is_same(default, self.defaults[name])
+            }
         return found
 
     def check(self, arguments: dict[str, Any], *, accepted: bool = False) -> None:
@@ -681,11 +728,23 @@ class _Operation:
                 continue
             if accepted and not converter.is_plain:
                 arguments[key] = converter.restore(value, f"{self.name}: {key}")
-                continue
-            try:
-                arguments[key] = converter.convert(value)
-            except Mismatch as error:
-                raise Refuse(f"bad_arguments: {key}{error.path} of {self.name} {error.problem}") from error
+            else:
+                try:
+                    arguments[key] = converter.convert(value)
+                except Mismatch as error:
+                    raise Refuse(f"bad_arguments: {key}{error.path} of {self.name} {error.problem}") from error
+            if self.second_validation is not None:
+                arguments[key] = self.second_validation.argument(key, value, arguments[key])
+
+
+def _varies(field: Any) -> bool:
+    """Whether the default of a Pydantic `Field` may differ between calls. Any function might read a clock."""
+    factory = field.default_factory
+    return factory is not None and not (isinstance(factory, type) and factory() == factory())
+
+
+def _is_same(default: object, other: object) -> bool:
+    return default is other or (type(default) is type(other) and (default == other) is True)
 
 
 def _is_event_key(hint: Any) -> bool:

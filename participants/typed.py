@@ -1,6 +1,5 @@
 """Connects a registered function to typed calls: its `call`, `undo`, `confirm` and `cancel`, and their types."""
 
-import inspect
 import typing
 from collections.abc import Callable, Coroutine
 from functools import update_wrapper
@@ -11,6 +10,7 @@ from outlast.coordinator.client.interface import Declaration
 from outlast.coordinator.reading.annotations import alternatives, bare_types
 
 from .calls.outcomes import Started
+from .calls.wrappers import hints_of, signature_of
 
 F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")
@@ -67,7 +67,7 @@ class ImplementationDecorator(Protocol[P, R_co]):
 
 def declaration_of(participant: str, name: str, function: Callable[..., Any]) -> Declaration[..., Any]:
     """The operation `function` as a caller sees it."""
-    signature, hints = inspect.signature(function), typing.get_type_hints(function, include_extras=True)
+    signature, hints = signature_of(function), hints_of(function, include_extras=True)
     if Started in (returns := alternatives(hints.get("return", Any))):
         # The result of a started step is whatever completes it.
         others = tuple(each for each in returns if each is not Started)

@@ -291,6 +291,11 @@ def _with_pydantic(hint: Any) -> Callable[[Any], Any]:
     return conversion
 
 
+def pydantic_input(hint: Any, value: Any) -> Any:
+    """A JSON value in the form that Pydantic needs to validate it as `hint`, for example with exact decimals."""
+    return _translated(hint, value, True)
+
+
 def _constrained_afterwards(hint: Any) -> Callable[[Any], Any]:
     """Builds a type that Pydantic cannot, such as `typing.TypedDict` on Python 3.11, and then applies `Annotated`."""
     import pydantic

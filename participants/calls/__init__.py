@@ -4,6 +4,8 @@
     call                 runs one function to its end, on any database
     batch_call           runs an event handler for each event of a batch
     running              the state of the call in progress, which travels in a context variable
+    wrappers             looks through the decorators and partials around a function
+    validate_call        keeps Pydantic's `validate_call` from converting an argument twice
     placement            decides whether a plain function runs in a thread or on the event loop
     threaded             runs a plain function in a thread
     plain_methods        does the same for the methods of a custom resource manager

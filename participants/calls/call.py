@@ -16,7 +16,8 @@
     never enters or never leaves a block                          not_entered
     runs two statements at once                                   concurrent_statements
     rolls back a block, and with it the writes of other code      work_discarded, or an alarm (see `rollbacks`)
-    is a generator function                                       is_generator
+    is a generator function, also under `contextmanager`          is_generator
+    returns a `Refuse`, or a lazy `map` or `filter`               raises an alarm
 
 A function that returns `Started` has handed its step to background work, which may read the branch's names and must not
 delay the answer. Only tasks that have already run a statement are waited for then.
@@ -26,6 +27,7 @@ import asyncio
 import inspect
 import sys
 from collections.abc import Callable
+from contextlib import _GeneratorContextManagerBase
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
@@ -226,6 +228,8 @@ def _require_complete(call: RunningCall, value: object) -> None:
     """Raises `Refuse` if the function, which has returned `value`, left work undone."""
     if isinstance(value, GeneratorType | AsyncGeneratorType):
         call.fail("is_generator", "returned a generator, whose code does not run: use return instead of yield")
+    if isinstance(value, _GeneratorContextManagerBase):
+        call.fail("is_generator", "returned a context manager, whose code does not run: enter it in a `with` block")
     close_cancelled(call)
     for coroutine in call.elsewhere.copy().values():
         if inspect.getcoroutinestate(coroutine) != inspect.CORO_CLOSED:
@@ -271,6 +275,12 @@ def _returned(call: RunningCall, value: object, check_result: Callable[[object],
         call.writes = OutsideWrites.DECLARED  # the rest of the step is outside the branch by design
         call.failed_tasks.clear()
         return value
+    # An operation is refused for such a result, but the result of a compensation, confirm or cancel is ignored.
+    if isinstance(value, Refuse):
+        call.alarm("returned a Refuse instead of raising it", is_loss=True, fails_rehearsal=False)
+    elif type(value) in (map, filter):
+        what = f"returned a {type(value).__name__} object, which runs nothing until it is iterated: use a for loop"
+        call.alarm(what, is_loss=True, fails_rehearsal=False)
     if check_result is not None and value is not None:
         check_result(value)
     report_early_failures(call)

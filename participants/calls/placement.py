@@ -22,13 +22,14 @@ import dis
 import inspect
 import typing
 from collections.abc import Awaitable, Callable, Iterator
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import pairwise
 from types import CodeType, FunctionType, MethodType
 from typing import Any, Final, TypeVar
 
 from .sync_branch import SyncBranch
 from .thread_pool import ThreadPool
+from .wrappers import hints_of, layers_of
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -66,9 +67,6 @@ _NOT_THREAD_SAFE: Final = (
     asyncio.TaskGroup,
 )
 
-_LAYERS_LIMIT: Final = 64
-"""How many wrappers are examined. Some objects, such as mocks, have an endless chain of them."""
-
 
 def in_thread(function: _F) -> _F:
     """Marks a plain function, typically a library's wrapper, that must run in a thread whatever it wraps or names."""
@@ -80,7 +78,7 @@ class Placement:
     """Where one plain function runs. The decision waits for the first call, when the function's module is complete."""
 
     def __init__(self, function: Callable[..., Any], threads: ThreadPool) -> None:
-        self._layers, self.threads = _layers(function), threads
+        self._layers, self.threads = layers_of(function), threads
         self._function = function
 
     @cached_property
@@ -107,7 +105,7 @@ class Placement:
     @cached_property
     def _hints(self) -> dict[str, Any]:
         try:
-            return typing.get_type_hints(self._function)
+            return hints_of(self._function)
         except (NameError, TypeError):  # only the annotations of registered operations must be resolvable
             return {}
 
@@ -120,25 +118,6 @@ def placement_of(function: Callable[..., Any], threads: ThreadPool) -> Placement
 def _is_a(hint: object, kind: type) -> bool:
     origin = typing.get_origin(hint) or hint
     return isinstance(origin, type) and issubclass(origin, kind)
-
-
-def _layers(function: object) -> list[Any]:
-    """Returns `function` and the callables that it wraps, the outermost first."""
-    layers: list[Any] = [function]
-    for layer in layers:
-        # By type, because `isinstance` would evaluate a lazy proxy, such as Django's `settings`.
-        kind = type(layer)
-        if issubclass(kind, partial):
-            inner = [layer.func]
-        elif issubclass(kind, MethodType | staticmethod | classmethod):
-            inner = [layer.__func__]
-        else:
-            inner = [inspect.getattr_static(layer, "__wrapped__", None)]
-            if type(call := inspect.getattr_static(kind, "__call__", None)) is FunctionType:
-                inner.append(call)
-        if len(layers) < _LAYERS_LIMIT:
-            layers += [each for each in inner if each is not None]
-    return layers
 
 
 class _Code:
@@ -167,7 +146,7 @@ class _Code:
                 self.needs_the_loop |= any(value is each for each in _NEEDS_THE_LOOP)
                 self.needs_the_loop |= issubclass(type(value), _NOT_THREAD_SAFE)
                 enclosed = any(value is each for each in closure.values())
-                for layer in _layers(value):
+                for layer in layers_of(value):
                     if type(layer) is FunctionType and (
                         enclosed or layer.__globals__ is function.__globals__ or inspect.iscoroutinefunction(layer)
                     ):

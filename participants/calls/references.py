@@ -96,8 +96,8 @@ def never_awaited(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> Non
     call.fail(
         "not_awaited",
         f"called {getattr(coroutine, '__qualname__', coroutine)}() without await, so it did not run: await it in"
-        " an `async def` (not on SQLite). A plain function that mentions async code gets a synchronous branch only if"
-        " it annotates the branch as SyncPostgresBranch or SyncMariaDbBranch",
+        " an `async def`. If the function should be synchronous, annotate its branch as SyncPostgresBranch or"
+        " SyncMariaDbBranch, and use no async decorator. On SQLite, helpers must be plain functions",
     )
 
 

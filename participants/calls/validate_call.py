@@ -1,0 +1,47 @@
+"""Keeps an argument from being converted twice if the function has Pydantic's `validate_call` decorator.
+
+The participant converts each argument to its annotated type, and the decorator then validates it again. A validator
+that turns euros into cents would multiply the amount by 10,000.
+"""
+
+import inspect
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from outlast.coordinator.reading.conversion import Converter, pydantic_input
+
+from .wrappers import layers_of
+
+
+def has_validate_call(function: Callable[..., Any]) -> bool:
+    """Whether `validate_call` is among the decorators of `function`."""
+    if not hasattr(sys.modules.get("pydantic"), "TypeAdapter"):  # Pydantic 1 has a decorator with the same attribute
+        return False
+    return any(inspect.getattr_static(layer, "raw_function", None) is not None for layer in layers_of(function))
+
+
+class SecondValidation:
+    """What `validate_call` will do to the arguments of one function. kinds: the function's own annotations."""
+
+    def __init__(self, kinds: Mapping[str, Converter]) -> None:
+        import pydantic  # installed, because the function uses it
+
+        config = pydantic.ConfigDict(arbitrary_types_allowed=True)
+        self._hints = {name: converter.hint for name, converter in kinds.items() if not converter.is_plain}
+        # In a tuple, because an adapter for a model accepts no configuration.
+        self._adapters = {
+            name: pydantic.TypeAdapter[Any](tuple[hint], config=config)  # type: ignore[valid-type]
+            for name, hint in self._hints.items()
+        }
+
+    def argument(self, name: str, sent: Any, converted: Any) -> Any:
+        """The value to pass: `converted`, unless a second validation would change or reject it."""
+        adapter = self._adapters.get(name)
+        if adapter is None:
+            return converted
+        try:
+            (again,) = adapter.validate_python((converted,))
+        except Exception:  # noqa: BLE001  # a validator may raise anything for its own output
+            return pydantic_input(self._hints[name], sent)
+        return converted if again is converted or again == converted else pydantic_input(self._hints[name], sent)

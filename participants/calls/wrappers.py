@@ -1,0 +1,106 @@
+"""Looks through the decorators, partials and bound methods around a registered function."""
+
+import inspect
+import logging
+import typing
+from collections.abc import Callable
+from functools import partial
+from types import FunctionType, MethodType
+from typing import Any, Final
+
+_log = logging.getLogger(__name__)
+
+_LAYERS_LIMIT: Final = 64
+"""How many wrappers are examined. Some objects, such as mocks, have an endless chain of them."""
+
+
+def layers_of(function: object) -> list[Any]:
+    """Returns `function` and the callables that it wraps, the outermost first."""
+    layers: list[Any] = [function]
+    for layer in layers:
+        # By type, because `isinstance` would evaluate a lazy proxy, such as Django's `settings`.
+        kind = type(layer)
+        if issubclass(kind, partial):
+            inner = [layer.func]
+        elif issubclass(kind, MethodType | staticmethod | classmethod):
+            inner = [layer.__func__]
+        else:
+            inner = [inspect.getattr_static(layer, "__wrapped__", None)]
+            if type(call := inspect.getattr_static(kind, "__call__", None)) is FunctionType:
+                inner.append(call)
+        if len(layers) < _LAYERS_LIMIT:
+            layers += [each for each in inner if each is not None]
+    return layers
+
+
+def _partial_in(function: Callable[..., Any]) -> "partial[Any] | None":
+    """The partial that gives `function` its signature. One that `update_wrapper` has disguised does not."""
+    inner = inspect.unwrap(function)
+    return inner if isinstance(inner, partial) else None
+
+
+def name_of(function: Callable[..., Any]) -> str:
+    """The name of `function`, or of the function in a partial."""
+    if isinstance(function, partial) and not hasattr(function, "__name__"):
+        return name_of(function.func)
+    return function.__name__
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Like `inspect.signature`, without the keywords that a partial binds, so that no payload can override them."""
+    signature, bound = inspect.signature(function), _partial_in(function)
+    if bound is None:
+        return signature
+    return signature.replace(
+        parameters=[each for each in signature.parameters.values() if each.name not in bound.keywords]
+    )
+
+
+def hints_of(function: Callable[..., Any], *, include_extras: bool = False) -> dict[str, Any]:
+    """Like `typing.get_type_hints`, also for a partial."""
+    if (bound := _partial_in(function)) is not None:
+        return hints_of(bound.func, include_extras=include_extras)
+    try:
+        return typing.get_type_hints(function, include_extras=include_extras)
+    except NameError as error:
+        raise NameError(
+            f"cannot evaluate the annotations of {getattr(function, '__qualname__', function)}: {error}. Outlast reads"
+            " them at run time, so define or import that name at the top of the module, outside `if TYPE_CHECKING:`"
+        ) from error
+
+
+def has_only_decorators_of(function: Callable[..., Any], other: Callable[..., Any]) -> bool:
+    """Whether `function` is decorated, and `other` has each of its decorators too."""
+    own = _decorators_of(function)
+    return bool(own) and own <= _decorators_of(other)
+
+
+def _decorators_of(function: Callable[..., Any]) -> set[object]:
+    """All wrappers that one decorator makes have the same code, or the same class."""
+    return {
+        layer.__code__ if type(layer) is FunctionType else type(layer)
+        for layer in layers_of(function)
+        if inspect.getattr_static(layer, "__wrapped__", None) is not None
+    }
+
+
+def warn_if_decorated_later(function: Callable[..., Any]) -> None:
+    """Logs a warning if a decorator stands above the one that has registered `function`, and so is never called.
+
+    The evidence is what the module has stored under the function's name, so call this once the module is imported.
+    """
+    inner = inspect.unwrap(function)
+    if type(inner) is not FunctionType:
+        return
+    layers = layers_of(inner.__globals__.get(inner.__name__))
+    outer = next((layers[:index] for index, layer in enumerate(layers) if layer is function), [])
+    # A function that is registered twice is copied, and the copy has the same code.
+    if any(
+        type(layer) is not FunctionType or layer.__code__ is not getattr(function, "__code__", 0) for layer in outer
+    ):
+        _log.warning(
+            "%s.%s has a decorator above the one that registers it, so the participant runs the function without that"
+            " decorator. To apply it, move it below the registering decorator",
+            inner.__module__,
+            inner.__name__,
+        )
