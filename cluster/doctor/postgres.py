@@ -144,8 +144,9 @@ async def look(where: str, dsn: str) -> PostgresFacts:
         import asyncpg
 
         from outlast.participants.postgres.checks import require_postgres
-        from outlast.participants.postgres.dial import Dialer, said
+        from outlast.participants.postgres.dial import Dialer
         from outlast.participants.postgres.dsn import address_of
+        from outlast.participants.postgres.errors import said
         from outlast.participants.postgres.pool import LOST
     except ModuleNotFoundError:
         facts.trouble = DRIVER_MISSING

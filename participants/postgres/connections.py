@@ -28,9 +28,9 @@ from ..prepared.database import Misconfigured
 from ..prepared.settings import PreparedSettings
 from .checks import PLAIN_SESSION, check, check_connection, create_tables, identity_of, require_one_primary
 from .connection import PostgresConnection
-from .dial import Dialer, said
+from .dial import Dialer
 from .dsn import address_of
-from .errors import HELD, is_loss, unavailable, was_cut_short
+from .errors import HELD, is_loss, said, unavailable, was_cut_short
 from .names import identifier
 from .pool import LOST, Pool
 

@@ -14,8 +14,7 @@ from outlast.coordinator.protocol.messages import Gid
 from ..manager import Unavailable
 from ..prepared.connection_queue import Rank
 from .connections import Connections
-from .dial import said
-from .errors import BUSY_OR_OFF, NO_PRIVILEGE, NO_SUCH_NAME
+from .errors import BUSY_OR_OFF, NO_PRIVILEGE, NO_SUCH_NAME, said
 from .names import transaction_name
 
 CAN_FINISH: Final = (

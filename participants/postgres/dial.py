@@ -22,6 +22,7 @@ from ..manager import Unavailable, unreachable
 from ..prepared.database import Misconfigured
 from ..prepared.dsn import Host
 from .dsn import Address
+from .errors import said
 from .timelines import Survey, Timeline, UsedTimelines, timeline_of
 
 _log = logging.getLogger(__name__)
@@ -198,10 +199,3 @@ async def _give_up(trying: Mapping[asyncio.Task[_Opened], Host]) -> None:
     for found in await asyncio.gather(*trying, return_exceptions=True):
         if isinstance(found, tuple):
             found[0].terminate()
-
-
-def said(error: BaseException) -> str:
-    """Formats an error as one line, with its SQLSTATE."""
-    code = getattr(error, "sqlstate", None)
-    text = str(error) or type(error).__name__
-    return f"{text} ({code})" if code else text

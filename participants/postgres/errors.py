@@ -12,7 +12,6 @@ from ..blockers import NoLock
 from ..lost_tables import names_own_table, table_missing
 from ..manager import Unavailable, unreachable
 from ..operations import Refuse
-from .dial import said
 
 DUPLICATE_NAME: Final = "42710"
 NO_SUCH_NAME: Final = "42704"
@@ -131,3 +130,10 @@ def unavailable(what: str, error: BaseException) -> Unavailable:
 def was_cut_short(message: Any) -> bool:
     """Whether a warning says that a commit stopped waiting for a standby. Its text is localized, and cannot be used."""
     return message.sqlstate == WARNING and message.server_source_function in (None, "SyncRepWaitForLSN")
+
+
+def said(error: BaseException) -> str:
+    """Formats an error as one line, with its SQLSTATE."""
+    code = getattr(error, "sqlstate", None)
+    text = str(error) or type(error).__name__
+    return f"{text} ({code})" if code else text

@@ -32,7 +32,6 @@ from ..prepared.settings import PreparedSettings, time_to_work_s
 from ..rules.branch import FORGOTTEN_REASON
 from .branch import PostgresBranch
 from .connections import Connections, expect_open
-from .dial import said
 from .errors import (
     NO_SUCH_STATEMENT,
     NOT_NULL_VIOLATION,
@@ -42,6 +41,7 @@ from .errors import (
     is_loss,
     lacks_own_table,
     refusal,
+    said,
     unavailable,
 )
 from .names import session_name

@@ -25,6 +25,8 @@ class SyncPostgres(SyncEnlisted):
 
     _WHY_IN_TRANSACTION = "as it is after any statement: commit before you enlist it"
     _is_open = False
+    _autocommit: bool | None = None
+    """The connection's own setting, until it has been restored."""
 
     def begin(self, gid: str, branch: str, left_s: float) -> Any:
         """Opens the branch's transaction, and names the session after the branch."""
@@ -82,16 +84,25 @@ class SyncPostgres(SyncEnlisted):
     def _timeouts_ms(self) -> Any:
         if self._driver.info.transaction_status and not self._driver.closed:
             raise ValueError(f"the connection is in a transaction already, {self._WHY_IN_TRANSACTION}")
-        autocommit = self._driver.autocommit
+        # A signal handler's exception can also interrupt the `finally` block. The rollback then repeats that block,
+        # because a connection that went back to its pool in autocommit mode would ignore all later rollbacks.
+        self._blocks.callback(self._restore_autocommit)
+        self._autocommit = self._driver.autocommit
         try:
             self._driver.autocommit = True
             return self._execute(TIMEOUTS_QUERY)
         finally:
-            if self._driver.info.transaction_status:
-                # A signal handler's exception has interrupted the query, so the connection accepts no other command.
-                self._disconnect()
-            if not self._driver.closed:
-                self._driver.autocommit = autocommit
+            self._restore_autocommit()
+
+    def _restore_autocommit(self) -> None:
+        if self._autocommit is None:
+            return
+        if self._driver.info.transaction_status:
+            # A signal handler's exception has interrupted the query, so the connection accepts no other command.
+            self._disconnect()
+        if not self._driver.closed:
+            self._driver.autocommit = self._autocommit
+        self._autocommit = None
 
     def _disconnect(self) -> None:
         self._driver.close()

@@ -588,6 +588,33 @@ async def test_an_exception_that_interrupts_enlist_is_not_replaced(shop: Shop) -
     await in_thread(view)
 
 
+async def test_an_exception_cannot_leave_an_enlisted_connection_in_autocommit_mode(shop: Shop) -> None:
+    class Interrupted(psycopg.Connection):
+        """Its first attempt to leave autocommit mode is interrupted."""
+
+        was_interrupted = False
+
+        def _set_autocommit(self, value: bool) -> None:
+            if self.autocommit and not value and not self.was_interrupted:
+                self.was_interrupted = True
+                raise TimeLimitExceeded
+            super()._set_autocommit(value)
+
+    def view() -> None:
+        with Interrupted.connect(shop.dsn) as other:
+            with pytest.raises(TimeLimitExceeded), shop.client.transaction() as tx, tx.enlist("shop", other):
+                pass
+            assert (other.closed, other.autocommit) == (False, False)
+
+    await in_thread(view)
+
+
+def test_enlisting_a_psycopg_connection_does_not_need_asyncpg() -> None:
+    program = "import sys; sys.modules['asyncpg'] = None; import outlast.participants.postgres.sync_application"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 async def test_django_reconnects_after_an_exception_has_interrupted_enlist(shop: Shop) -> None:
     def view() -> None:
         connection.ensure_connection()
