@@ -33,7 +33,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Literal, Self
+from typing import Any, Final, Literal, Self, cast
 from urllib.parse import quote, urlencode
 
 from ..protocol.transaction import Decision, State
@@ -175,12 +175,14 @@ class Client:
         may_be_repeated = key is not None
         given_key = _checked_key(key)
         key, first = _first_try(given_key, tries)
-        _checked_key(_key_of_try(key, tries))
+        _checked_key(key_of_try(key, tries))
         retry_errors = None
         if isinstance(branches, Saga):
             if protocol not in (None, _SAGA):
                 raise ValueError(f"a Saga requires the protocol {_SAGA!r}, not {protocol!r:.100}")
             protocol, asked, retry_errors = _SAGA, branches.to_json(), branches.retry_errors or None
+        elif isinstance(cast("object", branches), Branch):
+            raise TypeError("submit takes a list of branches, even if there is only one: write submit([branch])")
         else:
             asked = [_branch_json(item) for item in branches]
         if timeout_s is None and protocol != _SAGA:
@@ -198,7 +200,7 @@ class Client:
         for made in range(first, tries):
             if not (txn.aborted and txn.retryable):
                 break
-            again, later = _key_of_try(key, made + 1), None
+            again, later = key_of_try(key, made + 1), None
             if await self._calls.may_begin_again(made, begin_until_s):
                 self.retries.begun_anew += 1
                 with suppress(Overloaded, Unavailable):  # this call has not started the attempt
@@ -495,7 +497,7 @@ class Client:
         """
         if await self._attempt(original, key, until_s) is None:
             return False
-        return await self._attempt(_key_of_try(key, 2), key, until_s) is None
+        return await self._attempt(key_of_try(key, 2), key, until_s) is None
 
     async def _attempt(self, key: str, resume_key: str, until_s: float) -> TransactionResult | None:
         """Find the attempt with this key, which an earlier call may have made and committed. Never starts it.
@@ -554,6 +556,8 @@ def _checked_key(key: str | None) -> str:
     """The idempotency key of a transaction: `key`, or a new one."""
     if key is None:
         return f"client-{uuid.uuid4()}"
+    if not hasattr(key, "isprintable"):
+        raise TypeError(f"an idempotency key must be a string, not {type(key).__name__}: convert it with str()")
     if not 0 < len(key) <= MAX_KEY or not key.isascii() or not key.isprintable():
         raise ValueError(f"an idempotency key must be 1 to {MAX_KEY} printable ASCII characters")
     return key
@@ -565,7 +569,7 @@ def _names(participants: Sequence[str]) -> tuple[str, ...]:
     return tuple(participants)
 
 
-def _key_of_try(key: str, number: int) -> str:
+def key_of_try(key: str, number: int) -> str:
     """The key of the `number`th transaction that one submission begins."""
     return key if number == 1 else f"{key}/try-{number}"
 

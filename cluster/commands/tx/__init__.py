@@ -43,7 +43,7 @@ from .abort import abort_arguments
 from .acknowledge import acknowledge_arguments
 from .address import address_arguments
 from .give_up import give_up_arguments
-from .listing import listing_arguments, with_key
+from .listing import latest_attempt, listing_arguments, with_key
 from .output import PATIENCE_S, a_gid, is_saga, not_yet, path_to, print_as_asked, reason_of
 from .resolve import resolve_arguments
 from .summary import summary_arguments
@@ -275,6 +275,8 @@ async def show(arguments: argparse.Namespace, caller: Caller) -> int:
         if gid is None:
             raise Refusal(answer, "; nor is it a current idempotency key. Try `outlast tx list --text`")
         answer = await get(gid)
+        if answer.status == 200 and transaction(answer).get("retryable"):
+            await latest_attempt(caller, arguments.gid)  # for its note
     txn = transaction(answer)
     print_as_asked(arguments, txn)
     return OK if answer.status == 200 else not_yet(txn)

@@ -11,7 +11,7 @@ from ..nodes import with_nodes
 from ..options import show_examples
 from ..terminal import FAILED, OK, UNKNOWN, USAGE, complain
 from .bulk import EACH_WITHIN_S, FAILURES, apply_to_all, objection, some
-from .listing import add_filters, filters_of, pages, require_registered, with_key
+from .listing import add_filters, filters_of, latest_attempt, pages, require_registered
 from .output import PATIENCE_S, a_gid, a_key, is_saga, key_of, not_yet, path_to, print_as_asked
 
 _ENDS: Final = {
@@ -70,9 +70,9 @@ def abort(arguments: argparse.Namespace) -> int:
 
 
 async def _look_up_keys(arguments: argparse.Namespace, caller: Caller) -> int:
-    """Add the gid of each `--key` to the arguments. Fails if any key is unknown."""
+    """Add the latest attempt of each `--key` to the arguments. Fails if any key is unknown."""
     for key in arguments.key:
-        if (gid := await with_key(caller, key)) is None:
+        if (gid := await latest_attempt(caller, key)) is None:
             return complain(f"nothing was cancelled: no transaction has the key {key!r}", FAILED)
         arguments.gid = [*arguments.gid, gid]
     return OK
@@ -107,6 +107,12 @@ async def _abort(arguments: argparse.Namespace, caller: Caller) -> int:
     if txn["decision"] == "abort":
         if txn["state"] == "aborting" and is_saga(txn) and not arguments.json:
             print("cancelled: the completed steps are being compensated in reverse order")
+        if txn.get("retryable"):
+            complain(
+                f"{txn['gid']} had already been aborted by a temporary failure, so its client may try again. If you "
+                "repeat this command with --key, it aborts the latest attempt",
+                OK,
+            )
         return OK
     if txn["decision"] == "commit":
         return complain(f"{txn['gid']} cannot be aborted: its commit was decided already", FAILED)

@@ -1,11 +1,14 @@
 """`outlast tx list`: fetches transactions page by page. `outlast tx abort --all` uses the same filters."""
 
 import argparse
+import sys
 from collections.abc import AsyncIterator, Mapping
 from difflib import get_close_matches
+from itertools import count
 from typing import Any, Final
 from urllib.parse import urlencode
 
+from outlast.coordinator.client.client import MAX_KEY, key_of_try
 from outlast.coordinator.config import ConfigError
 from outlast.coordinator.protocol.transaction import State
 from outlast.coordinator.reading.names import alike
@@ -71,10 +74,39 @@ async def require_subscribed(caller: Caller, topic: str) -> None:
 
 async def with_key(caller: Caller, key: str) -> str | None:
     """The gid of the transaction that has exactly this idempotency key, or None."""
+    txn = await _find_key(caller, key)
+    return None if txn is None else str(txn["gid"])
+
+
+async def latest_attempt(caller: Caller, key: str) -> str | None:
+    """Like `with_key`, but follows the attempts that `submit(..., tries=N)` makes after retryable aborts.
+
+    Says so on stderr if there is a later attempt, because the first one's abort is then not the outcome.
+    """
+    first = latest = await _find_key(caller, key)
+    if latest is None:
+        return None
+    for number in count(2):
+        later_key = key_of_try(key, number)
+        if not latest.get("retryable") or len(later_key) > MAX_KEY:
+            break
+        if (later := await _find_key(caller, later_key)) is None:
+            break
+        latest = later
+    if latest is not first:
+        print(
+            f"outlast: the transaction with the key {key} was aborted, and its client tried again. The latest attempt"
+            f" is {latest['gid']} ({latest['state']}), with the key {latest.get('key')}",
+            file=sys.stderr,
+        )
+    return str(latest["gid"])
+
+
+async def _find_key(caller: Caller, key: str) -> dict[str, Any] | None:
     if key.isascii() and key.isprintable():
         async for rows, _after in pages(caller, {"key": key, "results": "false"}):
             for txn in rows:
-                return str(txn["gid"])
+                return txn
     return None
 
 

@@ -31,6 +31,15 @@ def start(branch) -> Started:
 def stop(branch, done: None) -> None: ...
 
 
+@operations.operation("nothing")
+def nothing(branch) -> None: ...
+
+
+@operations.operation("conflict")
+def conflict(branch) -> None:
+    raise Refuse("locked", retryable=True)
+
+
 @operations.on("placed")
 @operations.on("paid")
 def handle(branch, key: EventKey, fails: bool) -> None:
@@ -79,6 +88,36 @@ def test_a_key_selects_only_its_own_transaction(client, tx):
     assert "no transaction has the key 'order'" in tx("abort", "--key", "order-1700", "--key", "order", status=1)
     tx("abort", "--key", "order-17")
     assert [key for key, gid in gids.items() if client.get(gid).decision] == ["order-17"]
+
+
+def test_a_key_leads_to_the_latest_attempt_of_its_submission(client, tx, capsys):
+    conflicts = [Branch("desk", {"op": "conflict"})]
+    first = client.submit(conflicts, key="order-17", tries=1).gid
+    assert main(["tx", "abort", "--key", "order-17"]) == 0
+    assert "its client may try again" in capsys.readouterr().err
+
+    assert client.submit(conflicts, key="order-17", tries=2).key == "order-17/try-2"
+    latest = begin(client, "order-17/try-3")
+    assert main(["tx", "show", "order-17"]) == 0
+    said = capsys.readouterr()
+    assert said.out.startswith(f"{first} ")
+    assert f"The latest attempt is {latest} " in said.err
+    assert tx("abort", "--key", "order-17").startswith(f"{latest} ")
+    assert (client.get(latest).decision, client.get(latest).retryable) == ("abort", False)
+
+
+def test_a_key_whose_later_attempt_has_committed_cannot_be_aborted(client, tx):
+    client.submit([Branch("desk", {"op": "conflict"})], key="order-17")
+    assert client.submit([Branch("desk", {"op": "nothing"})], key="order-17/try-2").committed
+    assert "its commit was decided already" in tx("abort", "--key", "order-17", status=1)
+
+
+def test_a_wrong_type_of_key_or_branches_is_named(client):
+    branch = Branch("desk", {"op": "start"})
+    with pytest.raises(TypeError, match="must be a string, not int"):
+        client.submit([branch], key=17)
+    with pytest.raises(TypeError, match="takes a list of branches"):
+        client.submit(branch)
 
 
 def test_gids_are_read_from_files_and_the_clipboard(client, tx):
