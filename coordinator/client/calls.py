@@ -305,7 +305,9 @@ def _error_of(answer: NodeResponse) -> Exception:
     status, code, detail = answer.status, answer.code, answer.detail
     if code is None:
         # The response comes from a proxy, which may or may not have forwarded the request.
-        return Failed(f"status {status} without a code", done=status >= 500, answer=answer)
+        return Failed(
+            f"status {status} from a proxy, or from a server that is not a node", done=status >= 500, answer=answer
+        )
     if status in (408, 429):
         return Failed(detail, done=False, answer=answer)
     if status >= 500:
@@ -322,7 +324,7 @@ def _gave_up(
     status, code = (None, None) if answer is None else (answer.status, answer.code)
     if perhaps_done:
         # The last response may say that nothing was done, which covers only that attempt.
-        text = f"{what}; it may have been done by one of the attempts"
+        text = f"{what}; the request may have been done by one of the attempts"
         return OutcomeUnknown(text, code=code, status=status, key=key, gid=gid)
     if answer is not None and status == 429:
         retry_after_s = answer.retry_after_s if answer.retry_after_s is not None else BACKOFF_MAX_S

@@ -52,7 +52,8 @@ class JoinedSession:
         engine = _bind_of(session)
         if not isinstance(engine, Engine):
             raise ValueError(  # noqa: TRY004
-                f"the session is not bound to one engine, or is enlisted in another branch: pass {maker}(engine)"
+                f"the session is not bound to one engine, or is enlisted in another branch. Each database needs its own"
+                f" session: pass {maker}(engine)"
             )
         self.session = session
         self.engine = engine

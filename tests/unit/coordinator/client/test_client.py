@@ -402,7 +402,7 @@ def test_a_final_timeout_does_not_hide_an_earlier_error() -> None:
     async def main() -> None:
         async with Client(["http://127.0.0.1:1"], patience_s=0.2) as client:
             client._sender.send = send  # type: ignore[method-assign]
-            with pytest.raises(OutcomeUnknown, match="no answer; a node had responded earlier: no_leader; it may have"):
+            with pytest.raises(OutcomeUnknown, match="no answer; a node had responded earlier: no_leader; the request"):
                 await client.submit([Branch("stock")], timeout_s=0.01)
 
     virtual_nodes.virtually(main())
