@@ -54,6 +54,7 @@ Functions registered with `on` handle the events that other services publish (se
 import logging
 import typing
 from collections.abc import Callable, Collection, Coroutine
+from datetime import date, time
 from enum import Enum
 from itertools import islice
 from types import NoneType, UnionType
@@ -334,7 +335,7 @@ class Operations:
         if operation.reserves:
             operation.require(After.CONFIRM)
             operation.require(After.CANCEL)
-            operation.require_generated(arguments)
+            operation.require_shared_defaults(arguments)
         return operation.call(arguments, refusable=True)
 
     def call_step(self, payload: bytes, *, undoable: bool | None, refusable: bool = True) -> Call | BatchCall:
@@ -370,7 +371,7 @@ class Operations:
         if undoable:
             operation.require(After.UNDO)
         if undoable is not False:
-            operation.require_generated(arguments)
+            operation.require_shared_defaults(arguments)
         return operation.call(arguments, refusable=refusable and not operation.hears)
 
     def call_after(self, what: After, payload: bytes, result: bytes | None) -> Call:
@@ -545,7 +546,6 @@ class _Operation:
         "done",
         "field_defaults",
         "function",
-        "generated",
         "hears",
         "key_parameters",
         "kinds",
@@ -609,8 +609,6 @@ class _Operation:
         self.field_defaults = [name for name, default in self.defaults.items() if is_pydantic_field(default)]
         """The parameters such as `count: int = Field(1)`, for which Python would pass the `Field` object itself."""
         self.required = self.kinds.keys() - self.defaults.keys()
-        self.generated: set[str] = set()
-        """The parameters with a default such as `uuid4()`, which a function that follows this one also declares."""
         self.own_defaults: set[str] = set()
         """In a function that follows an operation: the parameters that do not need the operation's default."""
         self.second_validation = SecondValidation(self.kinds) if has_validate_call(function) else None
@@ -670,14 +668,28 @@ class _Operation:
             raise Refuse(f"{_LACKS[what]}{self.name} has no {what.value}")
         return found
 
-    def require_generated(self, arguments: Collection[str]) -> None:
+    def require_shared_defaults(self, arguments: Collection[str]) -> None:
         """Raises `Refuse` if a function that follows this operation would get a different default than it does."""
-        for name in sorted(self.generated.difference(arguments)):
-            raise Refuse(
-                f"bad_arguments: {self.name} needs {name}, because its default_factory would give its "
-                f"{' or '.join(each.value for each in self.after)} function a different value. Pass the argument, or "
-                "return the value and read it from `done`"
-            )
+        for what, after in self.after.items():
+            if not (self.field_defaults or after.second_validation):
+                continue
+            for name in after.kinds:
+                if name in self.defaults and name not in arguments and (cause := self._default_changer(name, after)):
+                    raise Refuse(
+                        f"bad_arguments: {self.name} needs {name}, because {cause} could give its {what.value} "
+                        "function a different value. Pass the argument, or return the value and read it from `done`"
+                    )
+
+    def _default_changer(self, name: str, after: "_Operation") -> str | None:
+        """What could make this operation and `after` receive different values if the payload omits `name`."""
+        field = self.defaults[name] if name in self.field_defaults else None
+        if field is not None and field.default_factory is not None and _varies(field.default_factory):
+            return "its default_factory"
+        if name in after.own_defaults:
+            return None
+        validations = (after.second_validation, self.second_validation if field and field.validate_default else None)
+        is_changed = any(each is not None and each.changes(name, self.default(name)) for each in validations)
+        return "validate_call" if is_changed else None
 
     def followed_by(self, after: After, function: Callable[..., Any], threads: ThreadPool) -> "_Operation":
         """Wraps a compensation, confirm or cancel of this operation. Raises `TypeError` on a signature mismatch."""
@@ -691,7 +703,9 @@ class _Operation:
         bare_hints = hints_of(self.function)  # without constraints and validators
         for name, converter in found.kinds.items():
             if name not in self.kinds:
-                raise TypeError(f"{what}: the operation has no parameter {name!r}")
+                raise TypeError(
+                    f"{what}: the operation has no parameter {name!r}. If a partial binds it there, bind it here too"
+                )
             allowed = [class_of(kind) for kind in bare_types(converter.hint)]
             if unfit := [kind for kind in bare_types(self.kinds[name].hint) if not _covers(allowed, class_of(kind))]:
                 told = " or ".join(map(describe, unfit))
@@ -702,13 +716,14 @@ class _Operation:
             if converter.hint == bare.hint or (converter.is_plain and bare.is_plain):
                 found.kinds[name] = self.kinds[name]  # the same values, also if a validator has rounded them
         found.required = self.required & found.kinds.keys()
-        self.generated |= {name for name in self.field_defaults if name in found.kinds and _varies(self.defaults[name])}
         if has_only_decorators_of(function, self.function):
             # A decorator may supply an omitted argument to both functions. Passing the default would override it here.
             found.own_defaults = {
                 name
                 for name, default in found.defaults.items()
-                if name in self.defaults and _is_same(default, self.defaults[name])
+                if name in self.defaults
+                and _is_same(default, self.defaults[name])
+                and (found.second_validation is not None or name not in found.field_defaults)
             }
         return found
 
@@ -737,13 +752,19 @@ class _Operation:
                 arguments[key] = self.second_validation.argument(key, value, arguments[key])
 
 
-def _varies(field: Any) -> bool:
-    """Whether the default of a Pydantic `Field` may differ between calls. Any function might read a clock."""
-    factory = field.default_factory
-    return factory is not None and not (isinstance(factory, type) and factory() == factory())
+def _varies(factory: Callable[[], object]) -> bool:
+    """Whether a default may differ between calls. A constant scalar needs no factory, so it may come from a clock."""
+    value = factory()
+    return value != factory() or (bool(value) and isinstance(value, str | int | float | date | time))
 
 
-def _is_same(default: object, other: object) -> bool:
+def _is_same(default: Any, other: Any) -> bool:
+    if is_pydantic_field(default):  # it has no equality of its own
+        return (
+            is_pydantic_field(other)
+            and repr(default) == repr(other)
+            and default.default_factory is other.default_factory
+        )
     return default is other or (type(default) is type(other) and (default == other) is True)
 
 

@@ -1,25 +1,24 @@
-"""Reports the statements that an application sends through psycopg2 and `sqlite3`.
+"""Reports the statements on the psycopg2 and `sqlite3` connections that a call opens.
 
-Their classes are written in C, so their methods cannot be wrapped. Instead, each driver is given subclasses through its
-own factory arguments. A factory that the application has chosen is never replaced.
+The classes of these drivers are written in C, so their methods cannot be wrapped. A psycopg2 connection is created as a
+subclass instead, and a `sqlite3` connection gets a trace callback.
+
+Connections that are already open are left alone. The only way to watch one of psycopg2's is to set its
+`cursor_factory`, and applications read that attribute to choose their row type.
 """
 
-import gc
 import os
 import sys
 from collections.abc import Callable
-from functools import wraps
-from inspect import unwrap
+from functools import partial, update_wrapper, wraps
 from types import BuiltinFunctionType, ModuleType
 from typing import Any, Final
 
 from .drivers import PSYCOPG2_METHODS, Observer, observed
-from .patching import Method, wrap_method
+from .patching import Method, beneath_tracers, wrap_method
 
-_SQLITE3_METHODS: Final = ("execute", "executemany", "executescript")
-
-_FACTORY_POSITION: Final = 4
-"""The index of `factory` among the positional arguments of `sqlite3.connect` that follow the database."""
+_SAME_THREAD_POSITION: Final = 3
+"""The index of `check_same_thread` among the arguments of `sqlite3.connect` that follow the database."""
 
 _unwatched: Final = {"psycopg2": "_connect", "sqlite3": "connect"}
 """The function that opens a connection, by module. `psycopg2.connect` calls `_connect`, however it was imported."""
@@ -32,65 +31,77 @@ def watch_extension_drivers(observe: Observer, is_in_call: Callable[[], bool]) -
         module = sys.modules.get(name)
         if module is None or not hasattr(module, "connect"):  # another thread may still be importing it
             continue
-        if type(unwrap(getattr(module, function))) is not BuiltinFunctionType:  # a test has replaced it for now
+        if type(beneath_tracers(getattr(module, function, None))) is not BuiltinFunctionType:  # a test double
             continue
         if _unwatched.pop(name, None) is None:  # another thread was faster
             continue
         found = True
         if name == "psycopg2":
-            _watch_psycopg2(module, observe)
+            wrap_method(module, function, partial(_psycopg2_connect, module, observe, is_in_call))
         else:
-            _watch_sqlite3(module, observe, is_in_call)
+            wrap_method(module, function, partial(_Sqlite3Connect, module, observe, is_in_call))
     return found
 
 
-def _subclass(base: Any, library: str, methods: tuple[str, ...], observe: Observer) -> Any:
-    """A subclass of `base` that reports the statements given to `methods`, and is otherwise the same."""
-    wrappers = {name: observed(library, name, observe, getattr(base, name)) for name in methods}
-    return type(base.__name__, (base,), {"__slots__": (), "__module__": base.__module__, **wrappers})
+def _psycopg2_connect(
+    psycopg2: ModuleType, observe: Observer, is_in_call: Callable[[], bool], connect: Method
+) -> Method:
+    plain_connection, plain_cursor = psycopg2.extensions.connection, psycopg2.extensions.cursor
+    methods = {name: observed("psycopg2", name, observe, getattr(plain_cursor, name)) for name in PSYCOPG2_METHODS}
+    cursor_class = _subclass(plain_cursor, methods)
+
+    def cursor(self: Any, name: object = None, cursor_factory: object = None, *arguments: Any, **options: Any) -> Any:
+        if cursor_factory is None and self.cursor_factory is None:
+            cursor_factory = cursor_class
+        return plain_connection.cursor(self, name, cursor_factory, *arguments, **options)
+
+    connection_class = _subclass(plain_connection, {"cursor": cursor})
+
+    @wraps(connect)
+    def run(dsn: str, connection_factory: object = None, *arguments: Any, **options: Any) -> Any:
+        if connection_factory is None and is_in_call():
+            connection_factory = connection_class
+        return connect(dsn, connection_factory, *arguments, **options)
+
+    return run
 
 
-def _watch_psycopg2(psycopg2: ModuleType, observe: Observer) -> None:
-    """Sets the default cursor class of every connection, including those that a pool has already opened."""
-    plain_connection = psycopg2.extensions.connection
-    cursor_class = _subclass(psycopg2.extensions.cursor, "psycopg2", PSYCOPG2_METHODS, observe)
-
-    def watch(connection: Any) -> None:
-        # Subclasses such as `DictConnection` use their own cursor class only while `cursor_factory` is unset.
-        if type(connection) is plain_connection and connection.cursor_factory is None:
-            connection.cursor_factory = cursor_class
-
-    def watching(connect: Method) -> Method:
-        @wraps(connect)
-        def run(*arguments: Any, **options: Any) -> Any:
-            connection = connect(*arguments, **options)
-            watch(connection)
-            return connection
-
-        return run
-
-    wrap_method(psycopg2, "_connect", watching)
-    for each in gc.get_objects():  # psycopg2 keeps no list of its connections
-        watch(each)
+def _subclass(base: type, methods: dict[str, Method]) -> type:
+    """Keeps the names of the class and its module, by which some libraries recognize a driver."""
+    return type(base.__name__, (base,), {"__slots__": (), "__module__": base.__module__, **methods})
 
 
-def _watch_sqlite3(sqlite3: ModuleType, observe: Observer, is_in_call: Callable[[], bool]) -> None:
-    """Watches the connections that calls open. The class of a connection that is already open cannot be changed."""
-    cursor_class = _subclass(sqlite3.Cursor, "sqlite3", _SQLITE3_METHODS, observe)
-    connection_class = _subclass(sqlite3.Connection, "sqlite3", _SQLITE3_METHODS, observe)
-    plain_cursor = sqlite3.Connection.cursor
-    connection_class.cursor = lambda self, factory=cursor_class: plain_cursor(self, factory)
+class _Sqlite3Connect:
+    """Replaces `sqlite3.connect`. Like the original, and unlike a function, it does not become a method in a class."""
 
-    def watching(connect: Method) -> Method:
-        @wraps(connect)
-        def run(database: Any, *arguments: Any, **options: Any) -> Any:
-            if is_in_call() and len(arguments) <= _FACTORY_POSITION and not _is_temporary(database):
-                options.setdefault("factory", connection_class)
-            return connect(database, *arguments, **options)
+    def __init__(self, sqlite3: ModuleType, observe: Observer, is_in_call: Callable[[], bool], connect: Method) -> None:
+        update_wrapper(self, connect)
+        self.__module__ = "sqlite3"
+        self._connect, self._is_in_call, self._plain_connection = connect, is_in_call, sqlite3.Connection
+        self._trace = partial(observe, "sqlite3")
 
-        return run
+    def __call__(self, database: Any, *arguments: Any, **options: Any) -> Any:
+        connection = self._connect(database, *arguments, **options)
+        # A subclass may have set a callback of its own. On a connection that threads share, a callback can deadlock: it
+        # waits for the GIL while it holds SQLite's mutex.
+        if (
+            self._is_in_call()
+            and type(connection) is self._plain_connection
+            and _is_for_one_thread(arguments, options)
+            and not _is_temporary(database)
+        ):
+            connection.set_trace_callback(self._trace)
+        return connection
 
-    wrap_method(sqlite3, "connect", watching)
+    def __reduce__(self) -> str:
+        """Pickles it by name, as a function is."""
+        return "connect"
+
+
+def _is_for_one_thread(arguments: tuple[Any, ...], options: dict[str, Any]) -> bool:
+    if len(arguments) > _SAME_THREAD_POSITION:
+        return bool(arguments[_SAME_THREAD_POSITION])
+    return bool(options.get("check_same_thread", True))
 
 
 def _is_temporary(database: Any) -> bool:

@@ -23,5 +23,12 @@ def wrap_method(owner: type | ModuleType, name: str, wrap: Callable[[Method], Me
     method.__wrapped__ = wrap(method.__wrapped__)
 
 
+def beneath_tracers(method: Any) -> Any:
+    """The method that `wrap_method` would wrap."""
+    while _is_wrapt_proxy(method):
+        method = method.__wrapped__
+    return method
+
+
 def _is_wrapt_proxy(method: object) -> bool:
     return hasattr(method, "_self_wrapper")

@@ -35,13 +35,17 @@ class SecondValidation:
             for name, hint in self._hints.items()
         }
 
-    def argument(self, name: str, sent: Any, converted: Any) -> Any:
-        """The value to pass: `converted`, unless a second validation would change or reject it."""
+    def changes(self, name: str, value: Any) -> bool:
+        """Whether the validation would change or reject `value`."""
         adapter = self._adapters.get(name)
         if adapter is None:
-            return converted
+            return False
         try:
-            (again,) = adapter.validate_python((converted,))
+            (validated,) = adapter.validate_python((value,))
         except Exception:  # noqa: BLE001  # a validator may raise anything for its own output
-            return pydantic_input(self._hints[name], sent)
-        return converted if again is converted or again == converted else pydantic_input(self._hints[name], sent)
+            return True
+        return not (validated is value or validated == value)
+
+    def argument(self, name: str, sent: Any, converted: Any) -> Any:
+        """The value to pass: `converted`, unless a second validation would change or reject it."""
+        return pydantic_input(self._hints[name], sent) if self.changes(name, converted) else converted

@@ -48,12 +48,11 @@ def name_of(function: Callable[..., Any]) -> str:
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Like `inspect.signature`, without the keywords that a partial binds, so that no payload can override them."""
-    signature, bound = inspect.signature(function), _partial_in(function)
-    if bound is None:
-        return signature
-    return signature.replace(
-        parameters=[each for each in signature.parameters.values() if each.name not in bound.keywords]
-    )
+    signature, hidden = inspect.signature(function), set[str]()
+    while (bound := _partial_in(function)) is not None:
+        hidden.update(bound.keywords)
+        function = bound.func
+    return signature.replace(parameters=[each for each in signature.parameters.values() if each.name not in hidden])
 
 
 def hints_of(function: Callable[..., Any], *, include_extras: bool = False) -> dict[str, Any]:

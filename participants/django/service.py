@@ -12,7 +12,7 @@ with the record that makes it take effect exactly once. See docs/DJANGO.md.
 
 import inspect
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, cast
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, async_to_sync, iscoroutinefunction, sync_to_async
@@ -86,6 +86,10 @@ def _without_atomic(function: Callable[..., Any], alias: str) -> Callable[..., A
     The decorator would set a savepoint. After `set_rollback(True)` or a caught error, Django would roll back to that
     savepoint and return normally, so the branch would report success without any of its work.
     """
+    if type(function) is partial:
+        rebuilt = partial(_without_atomic(function.func, alias), *function.args, **function.keywords)
+        vars(rebuilt).update(vars(function))
+        return rebuilt
     if getattr(function, "__code__", None) is not transaction.atomic(print).__code__:
         return function
     variables = inspect.getclosurevars(function).nonlocals

@@ -11,6 +11,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from decimal import Decimal
+from functools import partial
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -113,7 +114,7 @@ class Box:
         def nothing(branch, done): ...
 
         registered = self.service.operation(function)
-        registered.undo(nothing)
+        self.service.undo(function.__name__)(nothing)
         return registered
 
     async def step(self, function, **arguments):
@@ -351,6 +352,9 @@ async def test_the_atomic_decorator_does_not_hide_a_rollback(box):
 
     assert (await box.step(book, how="swallows")).reason.startswith("constraint")
     assert (await box.step(book, how="set_rollback")).reason.startswith("failed_transaction")
+    bound = partial(book, how="set_rollback")
+    bound.__name__ = "bound"
+    assert (await box.step(bound)).reason.startswith("failed_transaction")
     assert isinstance(await box.step(book, how="succeeds"), Done)
     assert box.orders() == ["a"]
 

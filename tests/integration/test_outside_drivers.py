@@ -19,6 +19,7 @@ from sqlalchemy import NullPool, create_engine, text
 from outlast import Operations, outside_branch
 from outlast.coordinator.protocol.messages import ReadOnly
 from outlast.participants.calls import drivers, running
+from outlast.participants.calls.outside_writes import watch_libraries
 from outlast.participants.postgres import SyncPostgresBranch
 from outlast.testing import rehearse
 from tests.support.mariadb_bench import bench as mariadb_bench
@@ -31,6 +32,12 @@ __all__ = ["mariadb_bench", "postgres_bench"]
 
 GIFT = "UPDATE account SET balance = balance + 1 WHERE name = 'bob'"
 READ = "SELECT balance FROM account WHERE name = 'bob'"
+
+
+@pytest.fixture(autouse=True)
+def watched():
+    """A method that a test binds before the first call of its process would bypass the wrapper."""
+    watch_libraries()
 
 
 @pytest.fixture
@@ -213,12 +220,12 @@ async def test_sqlite3_gives_the_same_results_in_an_operation(postgres_bench, al
             rows = [dict(row) for row in connection.cursor().execute("SELECT count(*) AS n FROM t")]
             chosen = type(connection.cursor(factory=sqlite3.Cursor))
         with closing(sqlite3.connect(tmp_path / name, factory=Own)) as own:
-            return count, rows, chosen, type(own), isinstance(connection, sqlite3.Connection)
+            return count, rows, chosen, type(own), type(connection)
 
     results = []
     work = paying_and(lambda name: results.append(program(name)), "inside.db")
     assert await run_as(postgres_bench, "operation", work) is None
-    assert results == [program("outside.db")] == [(3, [{"n": 0}], sqlite3.Cursor, Own, True)]
+    assert results == [program("outside.db")] == [(3, [{"n": 0}], sqlite3.Cursor, Own, sqlite3.Connection)]
     assert len(alarms()) == 1
 
 
@@ -269,51 +276,53 @@ async def test_other_ways_to_write_with_psycopg2(postgres_bench, alarms, psycopg
     assert [await postgres_bench.balance(name) for name in ("dee", "eve", "fay", "gus")] == [5] * 4
 
 
-async def test_psycopg2_keeps_the_cursor_class_of_a_connection_subclass(postgres_bench, psycopg2):
-    assert await run_as(postgres_bench, "operation", paying_and(str, READ)) is None
-    factory = psycopg2.extras.RealDictConnection
-    with closing(psycopg2.connect(postgres_bench.dsn, connection_factory=factory)) as connection:
-        cursor = connection.cursor()
-        cursor.execute(READ)
-        assert cursor.fetchall() == [{"balance": 100}]
+async def test_psycopg2_lets_an_operation_choose_its_row_type(postgres_bench, psycopg2):
+    rows = []
+
+    def run(sql):
+        for options in ({}, {"connection_factory": psycopg2.extras.RealDictConnection}):
+            with closing(psycopg2.connect(postgres_bench.dsn, **options)) as connection:
+                if connection.cursor_factory is None:
+                    connection.cursor_factory = psycopg2.extras.RealDictCursor
+                for cursor in (connection.cursor(), connection.cursor("named", withhold=True)):
+                    cursor.execute(sql)
+                    rows.extend(cursor.fetchall())
+
+    assert await run_as(postgres_bench, "operation", paying_and(run, READ)) is None
+    assert rows == [{"balance": 100}] * 4
 
 
-POOL_OPENED_AT_STARTUP = """
-import sqlite3, sys
+WITH_TEST_DOUBLES = """
+import functools, pickle, sqlite3, sys, types
 from unittest.mock import patch
-from psycopg2.pool import ThreadedConnectionPool
 from outlast import Operations
-from outlast.testing import rehearse
 
-pool, operations = ThreadedConnectionPool(1, 1, sys.argv[1]), Operations()
+sys.modules["psycopg2"] = types.SimpleNamespace(connect=print)
+operations = Operations()
 
 @operations.operation
-def note(branch, *, mocked: bool):
-    if mocked:
-        assert sqlite3.connect("audit.db") == "a fake"
-        return
-    with pool.getconn() as connection:
-        connection.cursor().execute("CREATE TEMPORARY TABLE IF NOT EXISTS audit()")
-    pool.putconn(connection)
+def note(branch):
+    class Store:
+        connect = sqlite3.connect
 
-@note.undo
-def erase(branch, done):
-    pass
+    return (fake if Store.connect is fake else Store().connect)("audit.db")
 
-schema = "CREATE TABLE note(id TEXT PRIMARY KEY NOT NULL)"
-with patch("sqlite3.connect", lambda path: "a fake"):
-    rehearse("notes.db", operations, {"op": "note", "mocked": True}, first_schema=schema)
-rehearse("notes.db", operations, {"op": "note", "mocked": False}, first_schema=schema)
+@functools.wraps(sqlite3.connect)
+def fake(path):
+    return "a fake"
+
+with patch("sqlite3.connect", fake):
+    assert operations.call(b'{"op": "note"}').run(object()) == "a fake"
+operations.call(b'{"op": "note"}').run(object()).close()
+assert pickle.loads(pickle.dumps(sqlite3.connect)) is sqlite3.connect is not sqlite3.dbapi2.connect
 """
 
 
-@pytest.mark.usefixtures("psycopg2")
-def test_a_psycopg2_pool_that_is_older_than_the_first_call(dsn, tmp_path):
+def test_a_test_double_of_a_connect_function_is_left_alone(tmp_path):
     """A driver is set up once per process, so this test needs a process of its own."""
-    command = [sys.executable, "-c", POOL_OPENED_AT_STARTUP, dsn]
+    command = [sys.executable, "-c", WITH_TEST_DOUBLES]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert "note wrote through a separate psycopg2 connection" in done.stderr
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 async def test_every_kind_of_function_is_watched(postgres_bench, alarms):

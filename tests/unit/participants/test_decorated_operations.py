@@ -102,6 +102,55 @@ def test_validate_call_keeps_defaults_and_refusal_reasons(operations):
         step(operations, amount=-1)
 
 
+@pytest.mark.parametrize("default", [lambda: 5, lambda: Field(5), lambda: Field(5, validate_default=True)])
+def test_validate_call_applies_a_default_that_both_functions_declare(operations, default):
+    @operations.operation
+    @validate_call
+    def pay(_branch, amount: Cents = default()):  # noqa: B008
+        return amount
+
+    @pay.undo
+    @validate_call
+    def refund(_branch, done, amount: Cents = default()):  # noqa: B008
+        return amount
+
+    assert step(operations) == undo(operations) == pay(None)
+
+
+@pytest.mark.parametrize(("default", "hint"), [(5, Cents), (Field(5, validate_default=True), int)])
+def test_a_default_that_only_one_function_would_convert_must_be_passed(operations, default, hint):
+    @operations.operation
+    @validate_call
+    def pay(_branch, amount: Cents = default):
+        return amount
+
+    @pay.undo
+    @validate_call
+    def refund(_branch, done, amount: hint):
+        return amount
+
+    with pytest.raises(Refuse, match="pay needs amount, because validate_call"):
+        step(operations)
+    assert step(operations, amount=5) == undo(operations, amount=5) == 500
+
+
+@pytest.mark.parametrize("factory", [list[str], lambda: ["standard"], lambda: Decimal(0), str])
+def test_a_constant_default_factory_needs_no_argument(operations, factory):
+    field = Field(default_factory=factory)
+
+    @operations.operation
+    @injecting()
+    def pay(_branch, tags: object = field):
+        return tags
+
+    @pay.undo
+    @injecting()
+    def refund(_branch, done, tags: object = field):
+        return tags
+
+    assert step(operations) == undo(operations) == factory()
+
+
 def test_a_decorator_supplies_the_same_argument_to_an_operation_and_its_compensation(operations):
     @operations.operation
     @injecting(rate=3)
@@ -158,7 +207,7 @@ def test_a_generated_default_of_a_reservation_must_be_passed_only_if_it_is_neede
     def release(_branch, done, loan: str):
         pass
 
-    with pytest.raises(Refuse, match="its confirm or cancel function a different value"):
+    with pytest.raises(Refuse, match="its cancel function a different value"):
         operations.call(payload())
 
 
@@ -169,11 +218,13 @@ def test_a_partial_binds_dependencies_that_no_payload_can_override(operations):
     def refund(_branch, done, amount: int, ledger):
         return -amount, ledger
 
-    operations.operation(partial(pay, 3, ledger="ours"))
+    operations.operation("pay")(partial(injecting()(partial(pay, ledger="ours")), 3))
     operations.undo("pay")(partial(refund, ledger="ours"))
     assert (step(operations, amount=2), undo(operations, amount=2)) == ((6, "ours"), (-2, "ours"))
     with pytest.raises(Refuse, match="pay takes no ledger"):
         step(operations, amount=2, ledger="theirs")
+    operations.operation(partial(refund, ledger="ours", done=None))
+    assert operations.names == ("pay", "refund")
 
 
 @contextmanager
