@@ -7,8 +7,10 @@ that turns euros into cents would multiply the amount by 10,000.
 import inspect
 import sys
 from collections.abc import Callable, Mapping
+from decimal import Decimal
 from typing import Any
 
+from outlast.coordinator.reading.annotations import bare_types
 from outlast.coordinator.reading.conversion import Converter, pydantic_input
 
 from .wrappers import layers_of
@@ -48,4 +50,9 @@ class SecondValidation:
 
     def argument(self, name: str, sent: Any, converted: Any) -> Any:
         """The value to pass: `converted`, unless a second validation would change or reject it."""
-        return pydantic_input(self._hints[name], sent) if self.changes(name, converted) else converted
+        if not self.changes(name, converted):
+            return converted
+        members = bare_types(self._hints[name])
+        if Decimal in members and str not in members:  # in strict mode, Pydantic accepts no string for a Decimal
+            return Converter(Decimal).restore(sent, None)
+        return pydantic_input(self._hints[name], sent)

@@ -86,6 +86,15 @@ def test_validate_call_converts_an_argument_once(operations, hint, sent):
     assert step(operations, amount=sent) == undo(operations, amount=sent) == direct
 
 
+def test_strict_validate_call_receives_a_decimal(operations):
+    @operations.operation
+    @validate_call(config={"strict": True})
+    def pay(_branch, amount: Annotated[Decimal, AfterValidator(lambda euros: euros * 100)]):
+        return amount
+
+    assert operations.call(payload(amount="1.5")).run(object()) == 150
+
+
 def test_validate_call_keeps_defaults_and_refusal_reasons(operations):
     @operations.operation
     @validate_call
