@@ -134,6 +134,6 @@ def was_cut_short(message: Any) -> bool:
 
 def said(error: BaseException) -> str:
     """Formats an error as one line, with its SQLSTATE."""
-    code = getattr(error, "sqlstate", None)
-    text = str(error) or type(error).__name__
-    return f"{text} ({code})" if code else text
+    sqlstate = getattr(error, "sqlstate", None)
+    message = str(error) or type(error).__name__
+    return f"{message} ({sqlstate})" if sqlstate else message
