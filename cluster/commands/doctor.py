@@ -31,6 +31,12 @@ from .options import an_amount, show_examples
 from .terminal import complain, one_line, print_json
 
 _SHOWN: Final = 20
+_RESULTS: Final = {
+    Status.WELL: "healthy",
+    Status.WARNING: "warning",
+    Status.CRITICAL: "critical",
+    Status.NOT_SEEN: "some checks could not run",
+}
 _Kind = Any
 """A module that inspects one kind of database, with the functions `look`, `gids` and `judge`."""
 
@@ -172,7 +178,7 @@ def _show(report: Report) -> None:
         since = f", since {date(finding.since)}" if finding.since is not None else ""
         print(f"{finding.severity.upper()}  {finding.where}{since}  [{finding.code}]")
         print(f"  {one_line(finding.what)}")
-        print(f"  do: {one_line(finding.todo)}")
+        print(f"  action: {one_line(finding.todo)}")
     for unseen in report.unseen:
         print(f"NOT SEEN  {unseen.where}: {one_line(unseen.why)}")
     if report.in_flight:
@@ -184,5 +190,5 @@ def _show(report: Report) -> None:
             print(f"  and {len(report.in_flight) - _SHOWN} newer ones (--json shows all)")
     if report.restart is not None:
         print(f"would restarting a coordinator help? {'yes' if report.restart.helps else 'no'}: {report.restart.why}")
-    print(f"seen: {', '.join(report.seen) or 'nothing'}")
-    print(f"{report.status.name.lower().replace('_', ' ')} (exit status {int(report.status)})")
+    print(f"inspected: {', '.join(report.seen) or 'nothing'}")
+    print(f"result: {_RESULTS[report.status]} (exit status {int(report.status)})")

@@ -66,7 +66,7 @@ async def test_a_cluster_from_health_through_a_heuristic_to_the_loss_of_its_majo
         status, report = await examine(*at)
         assert (status, report["findings"], report["unseen"]) == (0, [], []), report
         assert {"node n1", "node n2", "node n3", "participant well", "participant mad"} == set(report["seen"])
-        assert (await examine.run("doctor", *at))[1].endswith("well (exit status 0)\n")
+        assert (await examine.run("doctor", *at))[1].endswith("result: healthy (exit status 0)\n")
 
         # A participant that cannot follow, and an operator who resolves it.
         scripted.rule = on("commit", saying({"state": "aborted"}, status=409), scripted.rule)
