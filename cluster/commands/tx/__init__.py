@@ -43,7 +43,7 @@ from .abort import abort_arguments
 from .acknowledge import acknowledge_arguments
 from .address import address_arguments
 from .give_up import give_up_arguments
-from .listing import latest_attempt, listing_arguments, with_key
+from .listing import attempts_with_key, listing_arguments, mention_latest_attempt
 from .output import PATIENCE_S, a_gid, is_saga, not_yet, path_to, print_as_asked, reason_of
 from .resolve import resolve_arguments
 from .summary import summary_arguments
@@ -269,14 +269,13 @@ async def show(arguments: argparse.Namespace, caller: Caller) -> int:
     answer = await get(arguments.gid)
     if answer.status == 404:  # a key such as order-17-2 looks like a gid, so the form does not tell them apart
         try:
-            gid = await with_key(caller, arguments.gid)
+            attempts = await attempts_with_key(caller, arguments.gid)
         except Refusal as refusal:
             raise Refusal(answer, f"; the search by key failed too: {refusal.args[0].trouble}") from refusal
-        if gid is None:
+        if not attempts:
             raise Refusal(answer, "; nor is it a current idempotency key. Try `outlast tx list --text`")
-        answer = await get(gid)
-        if answer.status == 200 and transaction(answer).get("retryable"):
-            await latest_attempt(caller, arguments.gid)  # for its note
+        mention_latest_attempt(arguments.gid, attempts)
+        answer = await get(attempts[0]["gid"])
     txn = transaction(answer)
     print_as_asked(arguments, txn)
     return OK if answer.status == 200 else not_yet(txn)

@@ -3,7 +3,7 @@
 import argparse
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from ...http_client import Caller
 from ...response_checks import transaction
@@ -11,7 +11,7 @@ from ..nodes import with_nodes
 from ..options import show_examples
 from ..terminal import FAILED, OK, UNKNOWN, USAGE, complain
 from .bulk import EACH_WITHIN_S, FAILURES, apply_to_all, objection, some
-from .listing import add_filters, filters_of, latest_attempt, pages, require_registered
+from .listing import add_filters, attempts_with_key, filters_of, mention_latest_attempt, pages, require_registered
 from .output import PATIENCE_S, a_gid, a_key, is_saga, key_of, not_yet, path_to, print_as_asked
 
 _ENDS: Final = {
@@ -72,9 +72,10 @@ def abort(arguments: argparse.Namespace) -> int:
 async def _look_up_keys(arguments: argparse.Namespace, caller: Caller) -> int:
     """Add the latest attempt of each `--key` to the arguments. Fails if any key is unknown."""
     for key in arguments.key:
-        if (gid := await latest_attempt(caller, key)) is None:
+        if not (attempts := await attempts_with_key(caller, key)):
             return complain(f"nothing was cancelled: no transaction has the key {key!r}", FAILED)
-        arguments.gid = [*arguments.gid, gid]
+        mention_latest_attempt(key, attempts)
+        arguments.gid = [*arguments.gid, attempts[-1]["gid"]]
     return OK
 
 
@@ -92,7 +93,9 @@ async def _abort_many(gids: Iterable[str], arguments: argparse.Namespace, caller
 
     async def abort_one(gid: str) -> str:
         answer = await caller.anywhere("POST", path_to(gid, "/abort"), within_s=EACH_WITHIN_S)
-        return _DECIDED[transaction(answer)["decision"]]
+        txn = transaction(answer)
+        _warn_of_retry(txn)
+        return _DECIDED[txn["decision"]]
 
     if_none = "no undecided transaction was found"
     return await apply_to_all(gids, abort_one, _ENDS, if_none=if_none, as_json=arguments.json)
@@ -107,12 +110,7 @@ async def _abort(arguments: argparse.Namespace, caller: Caller) -> int:
     if txn["decision"] == "abort":
         if txn["state"] == "aborting" and is_saga(txn) and not arguments.json:
             print("cancelled: the completed steps are being compensated in reverse order")
-        if txn.get("retryable"):
-            complain(
-                f"{txn['gid']} had already been aborted by a temporary failure, so its client may try again. If you "
-                "repeat this command with --key, it aborts the latest attempt",
-                OK,
-            )
+        _warn_of_retry(txn)
         return OK
     if txn["decision"] == "commit":
         return complain(f"{txn['gid']} cannot be aborted: its commit was decided already", FAILED)
@@ -124,3 +122,12 @@ async def _abort(arguments: argparse.Namespace, caller: Caller) -> int:
             UNKNOWN,
         )
     return not_yet(txn)
+
+
+def _warn_of_retry(txn: Mapping[str, Any]) -> None:
+    if txn.get("retryable"):
+        complain(
+            f"{txn['gid']} had already been aborted by a temporary failure, so its client may try again. If you "
+            "repeat this command with --key, it aborts the latest attempt",
+            OK,
+        )

@@ -2,9 +2,8 @@
 
 import argparse
 import sys
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from difflib import get_close_matches
-from itertools import count
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -72,34 +71,30 @@ async def require_subscribed(caller: Caller, topic: str) -> None:
         raise Usage(f"--topic {topic} matches nothing, and no participant subscribes to that topic{hint}")
 
 
-async def with_key(caller: Caller, key: str) -> str | None:
-    """The gid of the transaction that has exactly this idempotency key, or None."""
-    txn = await _find_key(caller, key)
-    return None if txn is None else str(txn["gid"])
+async def attempts_with_key(caller: Caller, key: str) -> list[dict[str, Any]]:
+    """The transaction that has exactly this idempotency key, if any, followed by its later attempts.
 
-
-async def latest_attempt(caller: Caller, key: str) -> str | None:
-    """Like `with_key`, but follows the attempts that `submit(..., tries=N)` makes after retryable aborts.
-
-    Says so on stderr if there is a later attempt, because the first one's abort is then not the outcome.
+    `submit(..., tries=N)` makes a new attempt after each retryable abort.
     """
-    first = latest = await _find_key(caller, key)
-    if latest is None:
-        return None
-    for number in count(2):
-        later_key = key_of_try(key, number)
-        if not latest.get("retryable") or len(later_key) > MAX_KEY:
+    attempts: list[dict[str, Any]] = []
+    next_key = key
+    while len(next_key) <= MAX_KEY and (txn := await _find_key(caller, next_key)) is not None:
+        attempts.append(txn)
+        if not txn.get("retryable"):
             break
-        if (later := await _find_key(caller, later_key)) is None:
-            break
-        latest = later
-    if latest is not first:
+        next_key = key_of_try(key, len(attempts) + 1)
+    return attempts
+
+
+def mention_latest_attempt(key: str, attempts: Sequence[Mapping[str, Any]]) -> None:
+    """Say on stderr if there are several attempts, because the first one's abort is then not the outcome."""
+    if len(attempts) > 1:
+        latest = attempts[-1]
         print(
             f"outlast: the transaction with the key {key} was aborted, and its client tried again. The latest attempt"
             f" is {latest['gid']} ({latest['state']}), with the key {latest.get('key')}",
             file=sys.stderr,
         )
-    return str(latest["gid"])
 
 
 async def _find_key(caller: Caller, key: str) -> dict[str, Any] | None:

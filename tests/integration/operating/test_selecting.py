@@ -106,6 +106,15 @@ def test_a_key_leads_to_the_latest_attempt_of_its_submission(client, tx, capsys)
     assert (client.get(latest).decision, client.get(latest).retryable) == ("abort", False)
 
 
+def test_aborting_several_keys_names_those_that_a_client_may_retry(client, capsys):
+    retryable = client.submit([Branch("desk", {"op": "conflict"})], key="order-17", tries=1).gid
+    undecided = begin(client, "order-18")
+    assert main(["tx", "abort", "--key", "order-17", "--key", "order-18"]) == 0
+    warnings = capsys.readouterr().err
+    assert f"{retryable} had already been aborted by a temporary failure" in warnings
+    assert undecided not in warnings
+
+
 def test_a_key_whose_later_attempt_has_committed_cannot_be_aborted(client, tx):
     client.submit([Branch("desk", {"op": "conflict"})], key="order-17")
     assert client.submit([Branch("desk", {"op": "nothing"})], key="order-17/try-2").committed
