@@ -55,6 +55,10 @@ def authenticate(head: Head, credentials: Credentials) -> Caller:
     if scheme.lower() != "bearer" or not given:
         if callers is not None and head.certified:
             return _named(head.certified, callers, tokens[0])
+        if "proof" in head.url.query:
+            raise Unauthorized(
+                "a signed link's `path` accepts only POST. To answer in a browser, open the link's `page` or `url`"
+            )
         raise Unauthorized("send the configured token: Authorization: Bearer <token> (`outlast`: --token-file)")
     if _is_among(given, tokens):
         return _with_cluster_token(head, credentials)
