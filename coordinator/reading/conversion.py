@@ -240,6 +240,7 @@ def _by_msgspec(hint: Any, value: Any) -> Any:
         converted = msgspec.convert(_translated(hint, value, False), hint, dec_hook=_other_class, str_keys=True)
     except msgspec.ValidationError as error:
         problem, path = found.groups() if (found := _PLACE.fullmatch(str(error))) else (str(error), "")
+        problem = problem.replace(f"`{_NotADecimal.__name__}`", "a value that is not a finite number")
         raise Mismatch(f"is invalid: {problem}", path) from error
     except Mismatch:
         raise

@@ -7,6 +7,7 @@ digits back, whereas `json.dumps` would round them.
 
 import json
 import re
+import sys
 from base64 import b64encode
 from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass
@@ -332,12 +333,15 @@ def _plain(value: Any, convert: Callable[[Any], Any]) -> Any:
     if kind in _AS_THEY_ARE or (kind is float and -inf < value < inf):
         return value
     if kind is dict:
-        return {
+        plain = {
             name if type(name) is str else _name(name, convert): each
             if type(each) in _AS_THEY_ARE
             else _plain(each, convert)
             for name, each in value.items()
         }
+        if len(plain) != len(value):
+            raise Malformed('two keys of a dictionary are the same in JSON, such as 1 and "1"')
+        return plain
     if kind is list:
         return [each if type(each) in _AS_THEY_ARE else _plain(each, convert) for each in value]
     return _plain_of_odd(value, convert)
@@ -367,14 +371,15 @@ def _name(name: object, convert: Callable[[Any], Any]) -> str:
     """The name of a field, for the key of a dictionary."""
     plain = _plain(name, convert)
     if isinstance(plain, dict | list):
-        raise TypeError(f"{type(name).__name__} cannot name a field")
+        raise TypeError(f"{type(name).__name__} cannot be a key in a JSON object")
     return plain if isinstance(plain, str) else json_plain(plain).decode()
 
 
 def _refuse(value: object) -> NoReturn:
     kind = type(value)
-    # NumPy's boolean is also called `bool`.
-    raise TypeError(f"{'numpy.' if kind.__module__ == 'numpy' else ''}{kind.__name__} is not JSON")
+    if kind.__module__ == "numpy":
+        raise TypeError(f"numpy.{kind.__name__} is not JSON (convert it with .tolist())")
+    raise TypeError(f"{kind.__name__} is not JSON")
 
 
 class Encodable:
@@ -420,6 +425,7 @@ def _text_of(value: Any) -> Any:
         case msgspec.Struct():
             return msgspec.to_builtins(value, builtin_types=_CONVERTED_HERE, enc_hook=_text_of, order="deterministic")
         case _ if callable(getattr(value, "items", None)):
+            _require_unique_labels(value)
             return dict(value.items())
         case _ if isinstance(getattr(value, "_mapping", None), Mapping):  # a row of SQLAlchemy
             return dict(value._mapping)  # noqa: SLF001  # public, despite its name
@@ -431,6 +437,18 @@ def _text_of(value: Any) -> Any:
         case _ if callable(getattr(value, "unicode_string", None)):  # a URL of Pydantic
             return str(value)
     _refuse(value)
+
+
+def _require_unique_labels(value: object) -> None:
+    """A pandas Series or DataFrame may repeat a label, of which a JSON object would keep only the last."""
+    pandas = sys.modules.get("pandas")
+    if isinstance(value, (getattr(pandas, "Series", ()), getattr(pandas, "DataFrame", ()))):
+        table: Any = value
+        if not all(labels.is_unique for labels in table.axes):
+            raise Malformed(
+                f"the {type(value).__name__} has duplicate index or column labels, so JSON would lose some of its "
+                "values (call reset_index(), or rename the columns)"
+            )
 
 
 def _decimal_text(value: Decimal) -> str:

@@ -28,6 +28,7 @@ _CHANGED: Final = (
     "would arrive with a different value. Validators and __post_init__ run again on arrival, so make them idempotent, "
     "and convert units before you build the object. Serializers must keep the whole value"
 )
+_NANOSECONDS: Final = 'would lose its nanoseconds, which a datetime cannot hold. Round it first, with .round("us")'
 _EXCLUDED: Final = "would be lost, because it has exclude=True. Remove that option, or send the value separately"
 _RELATED: Final = "would be lost, because it is a relationship. Send the related objects in a separate argument"
 _UNCONVERTED: Final = "would arrive as a string, because a table model in a union is not converted. Use a plain model"
@@ -182,7 +183,7 @@ def _compare(sent: Any, arrived: Any, path: str, *, validated: bool) -> None:
     parts, arrived_parts = _parts(sent), _parts(arrived)
     if parts is None or arrived_parts is None:
         if validated and not _is_same(sent, arrived):
-            raise Mismatch(_CHANGED, path)
+            raise Mismatch(_NANOSECONDS if getattr(sent, "nanosecond", 0) else _CHANGED, path)
         return
     validated = validated and not _is_object(arrived)
     if validated and parts.keys() != arrived_parts.keys():

@@ -192,8 +192,11 @@ def _follow(task: asyncio.Task[Any]) -> None:
 
 
 def _driver_error(error: BaseException) -> BaseException:
-    """Unwraps a driver's error that SQLAlchemy or a DB-API layer has wrapped, because the managers map only those."""
+    """Unwraps a driver's error that a library has wrapped, because the managers map only the drivers' errors."""
     error = ungrouped(error)
+    # This error of pandas is an `OSError`, so it would count as a lost connection, and be retried.
+    if (type(error).__module__, type(error).__name__) == ("pandas.errors", "DatabaseError"):
+        error = error.__cause__ or error
     while type(error).__module__.startswith(("sqlalchemy.", "sqlite3")) and error.__cause__ is not None:
         error = error.__cause__
     return error

@@ -4,7 +4,7 @@ import math
 from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum
-from numbers import Real
+from numbers import Integral, Real
 from typing import Any, Final, NamedTuple, NewType, TypeAlias
 from uuid import UUID
 
@@ -85,6 +85,8 @@ def _key_text(key: object) -> str:
     value = key.value if isinstance(key, Enum) else key
     if isinstance(value, str):
         text = str.__str__(value)
+    elif isinstance(value, Integral) and type(value) is not bool:  # includes NumPy's integers
+        text = str(int(value))
     elif isinstance(value, Key) and not isinstance(value, bool):
         text = json_of(value).decode().strip('"')
     else:

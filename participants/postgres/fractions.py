@@ -7,10 +7,10 @@ wants that of a factor, so it is an error. Elsewhere, a program may rely on the 
 
 import logging
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Sized
 from decimal import Decimal
-from fractions import Fraction
 from functools import lru_cache
+from numbers import Real
 from typing import Any, Final
 
 from ..calls.write_recognition import code_of
@@ -18,7 +18,8 @@ from ..calls.write_recognition import code_of
 _log = logging.getLogger(__name__)
 
 _INTEGERS: Final = frozenset({"int2", "int4", "int8"})
-_FRACTIONAL: Final = (float, Decimal, Fraction)
+_NEVER_FRACTIONS: Final = frozenset({int, str, bytes, bool, type(None)})
+"""Common types that are ruled out first, because a check against an abstract class is slow."""
 _ADVICE: Final = "round the value, or write CAST(... AS numeric) around the parameter"
 
 _OPERAND: Final = re.compile(r"(?:\$\d++|\{[\d,]*\})(?!\s*::)")
@@ -41,9 +42,9 @@ async def check_fractions(connection: Any, query: str, rows: Sequence[Any], *, s
     numbers = {
         number
         for row in rows
-        if isinstance(row, list | tuple)
+        if isinstance(row, list | tuple) or _is_row(row)
         for number, value in enumerate(row, 1)
-        if isinstance(value, _FRACTIONAL) and _is_fraction(value)
+        if type(value) not in _NEVER_FRACTIONS and _is_fraction(value)
     }
     if not numbers:
         return False
@@ -64,10 +65,16 @@ async def check_fractions(connection: Any, query: str, rows: Sequence[Any], *, s
     return current != cached
 
 
+def _is_row(row: object) -> bool:
+    """Whether asyncpg takes this as a row of parameters, as it does its own records and NumPy's arrays."""
+    return isinstance(row, Sized) and not isinstance(row, Mapping)
+
+
 def _is_fraction(value: Any) -> bool:
     if isinstance(value, Decimal):
         return value.is_finite() and value != value.to_integral_value()
-    return bool(value % 1 > 0)
+    number: Any = value
+    return isinstance(value, Real) and bool(number % 1 > 0)
 
 
 def _integers(prepared: Any, numbers: set[int]) -> set[int]:

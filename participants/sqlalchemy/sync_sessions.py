@@ -8,7 +8,7 @@ stay in the thread.
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 _REACH_THE_DATABASE: Final = frozenset({"commit", "execute", "executemany", "rollback"})
+_PSYCOPG_COPIES: Final = frozenset({"copy", "copy_expert", "copy_from", "copy_to"})
 
 
 @contextmanager
@@ -96,7 +97,7 @@ class _Bridged:
         if name in _REACH_THE_DATABASE:
             return partial(self._on_loop, name, found)
         if name == "cursor":
-            return lambda: _Bridged(run_now(greenlet_spawn(found)), self._bridge, self._block)
+            return lambda: _BridgedCursor(run_now(greenlet_spawn(found)), self._bridge, self._block)
         return found
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -106,3 +107,21 @@ class _Bridged:
         if name == "rollback" and self._block.is_closed:
             return None  # closing must also work after the deadline
         return self._bridge.run(lambda: greenlet_spawn(method, *arguments))
+
+
+class _BridgedCursor(_Bridged):
+    """Code that uses a cursor directly was probably written for psycopg, whose cursors are context managers."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name in _PSYCOPG_COPIES:
+            raise AttributeError(
+                f"a cursor in branch.session() has no {name}(), because its driver is not psycopg. For COPY on "
+                "PostgreSQL, use branch.connection.copy_records_to_table()"
+            )
+        return super().__getattr__(name)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()

@@ -7,6 +7,7 @@
 | `work.py` | runs operations, and records the changes of branches; defines `SqliteBranch` |
 | `savepoints.py` | the savepoints of `branch.transaction()` and of sessions |
 | `dbapi.py` | a DB-API connection on a branch, for SQLAlchemy and Django |
+| `numpy_values.py` | notices NumPy numbers that SQLite would store as BLOBs |
 | `watchdog.py` | takes the database away from an operation that does not return |
 | `step_runner.py` | runs and compensates saga steps |
 | `replay.py` | applies recorded changes |

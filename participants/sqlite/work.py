@@ -32,6 +32,7 @@ from ..events.event import Delay, Key, published
 from ..manager import BranchId
 from ..operations import After, Operations, Refuse, outcome_of, refusal_of, result_of
 from .locks import LockConflict, Locks, Mode, RowLock, WantedLocks
+from .numpy_values import adapt_numpy_values
 from .outbox import PUBLISH
 from .replay import STORAGE_ERRORS, replay, replaying, respelled
 from .savepoints import PREFIX, Savepoints
@@ -210,6 +211,7 @@ class SqliteBranch:
         self._cursors.append(cursor)
         if ";" in sql.rstrip("; \n"):
             self._several.append(cursor)
+        parameters = adapt_numpy_values(self, parameters)
         self.statement = sql, parameters
         if self._savepoints is not None:
             note_statement(self, sql)

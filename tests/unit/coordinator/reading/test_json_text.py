@@ -354,7 +354,7 @@ def test_python_types_are_converted_to_json(value, text):
     ids=reprlib.repr,
 )
 def test_unconvertible_types_are_refused(value):
-    with pytest.raises((TypeError, ValueError), match=r"is not JSON|cannot name a field|nested too deeply"):
+    with pytest.raises((TypeError, ValueError), match=r"is not JSON|cannot be a key|nested too deeply"):
         json_of(value)
 
 
@@ -383,3 +383,8 @@ def test_a_missing_timestamp_is_not_written_as_a_date():
 
     with pytest.raises(Malformed, match="is not a date"):
         json_of(NotATime(2026, 1, 7, tzinfo=UTC))
+
+
+def test_keys_that_are_the_same_in_json_are_rejected():
+    with pytest.raises(ValueError, match=r"two keys of a dictionary are the same in JSON.*, at amounts"):
+        json_of({"amounts": {1: 10, "1": 20}})
