@@ -273,9 +273,9 @@ async def show(arguments: argparse.Namespace, caller: Caller) -> int:
         except Refusal as refusal:
             raise Refusal(answer, f"; the search by key failed too: {refusal.args[0].trouble}") from refusal
         if not attempts:
-            raise Refusal(answer, "; nor is it a current idempotency key. Try `outlast tx list --text`")
+            raise Refusal(answer, ". No transaction has this idempotency key. To search, use `outlast tx list --text`")
         mention_latest_attempt(arguments.gid, attempts)
-        answer = await get(attempts[0]["gid"])
+        answer = await get(attempts[-1]["gid"])
     txn = transaction(answer)
     print_as_asked(arguments, txn)
     return OK if answer.status == 200 else not_yet(txn)

@@ -1,6 +1,7 @@
 """`outlast tx abort`: aborts one transaction, several, or all undecided transactions that match a filter."""
 
 import argparse
+import shlex
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Final
@@ -27,7 +28,7 @@ _DECIDED: Final = {"abort": "cancelled", "commit": "committed", None: "closing"}
 
 def abort_arguments(command: argparse.ArgumentParser) -> None:
     """Adds the arguments of `outlast tx abort`."""
-    command.set_defaults(run=abort)
+    command.set_defaults(run=abort, selected_by_key=())
     show_examples(
         command,
         "outlast tx abort local-abcd-2-17",
@@ -49,12 +50,21 @@ def abort(arguments: argparse.Namespace) -> int:
     is_named = bool(arguments.gid or arguments.key)
     if arguments.all == is_named or arguments.all != bool(filters):
         how = (
-            "specify either gids, or --all with a filter such as --since 14:00 (without a filter, --all would "
-            "abort everything). To select by exact key, pass --key without --all or filters"
+            "select transactions in one of two ways: by gid or --key, or with --all and at least one filter, such as "
+            "--since 14:00"
         )
         return complain(f"nothing was cancelled: {how}", USAGE)
-    if arguments.key and (status := with_nodes(arguments, _look_up_keys)) != OK:
-        return status
+    if not arguments.key:
+        return _abort_selected(arguments, filters)
+    return (
+        with_nodes(arguments, _look_up_keys)
+        or _abort_selected(arguments, filters)
+        or with_nodes(arguments, _confirm_keys)
+    )
+
+
+def _abort_selected(arguments: argparse.Namespace, filters: Mapping[str, str]) -> int:
+    """Abort the transactions that have the given gids, or that match the filters."""
     if len(arguments.gid) == 1:
         return with_nodes(arguments, _abort)
     names = dict.fromkeys(arguments.gid, "")
@@ -75,8 +85,24 @@ async def _look_up_keys(arguments: argparse.Namespace, caller: Caller) -> int:
         if not (attempts := await attempts_with_key(caller, key)):
             return complain(f"nothing was cancelled: no transaction has the key {key!r}", FAILED)
         mention_latest_attempt(key, attempts)
-        arguments.gid = [*arguments.gid, attempts[-1]["gid"]]
+        arguments.selected_by_key = [*arguments.selected_by_key, attempts[-1]["gid"]]
+    arguments.gid = [*arguments.gid, *arguments.selected_by_key]
     return OK
+
+
+async def _confirm_keys(arguments: argparse.Namespace, caller: Caller) -> int:
+    """Check that no `--key` can still commit. An abort does not stop a client that is between two attempts."""
+    status = OK
+    for key in arguments.key:
+        attempts = await attempts_with_key(caller, key)
+        if attempts and (attempts[-1]["decision"] != "abort" or attempts[-1].get("retryable")):
+            status = complain(
+                f"the submission with the key {key!r} may still commit: an attempt had already failed with a "
+                "retryable error, so its client may try again. Stop the client, and then check the outcome with "
+                f"`outlast tx show {shlex.quote(key)}`",
+                UNKNOWN,
+            )
+    return status
 
 
 async def _find(names: dict[str, str], filters: Mapping[str, str], _: argparse.Namespace, caller: Caller) -> int:
@@ -94,7 +120,7 @@ async def _abort_many(gids: Iterable[str], arguments: argparse.Namespace, caller
     async def abort_one(gid: str) -> str:
         answer = await caller.anywhere("POST", path_to(gid, "/abort"), within_s=EACH_WITHIN_S)
         txn = transaction(answer)
-        _warn_of_retry(txn)
+        _warn_of_retry(arguments, txn)
         return _DECIDED[txn["decision"]]
 
     if_none = "no undecided transaction was found"
@@ -110,7 +136,7 @@ async def _abort(arguments: argparse.Namespace, caller: Caller) -> int:
     if txn["decision"] == "abort":
         if txn["state"] == "aborting" and is_saga(txn) and not arguments.json:
             print("cancelled: the completed steps are being compensated in reverse order")
-        _warn_of_retry(txn)
+        _warn_of_retry(arguments, txn)
         return OK
     if txn["decision"] == "commit":
         return complain(f"{txn['gid']} cannot be aborted: its commit was decided already", FAILED)
@@ -124,10 +150,11 @@ async def _abort(arguments: argparse.Namespace, caller: Caller) -> int:
     return not_yet(txn)
 
 
-def _warn_of_retry(txn: Mapping[str, Any]) -> None:
-    if txn.get("retryable"):
+def _warn_of_retry(arguments: argparse.Namespace, txn: Mapping[str, Any]) -> None:
+    """Keys get a stricter check, from `_confirm_keys`."""
+    if txn.get("retryable") and txn["gid"] not in arguments.selected_by_key:
         complain(
-            f"{txn['gid']} had already been aborted by a temporary failure, so its client may try again. If you "
-            "repeat this command with --key, it aborts the latest attempt",
+            f"{txn['gid']} had already been aborted by a temporary failure, so its client may try again. To "
+            "abort the latest attempt, use --key",
             OK,
         )

@@ -87,12 +87,11 @@ async def attempts_with_key(caller: Caller, key: str) -> list[dict[str, Any]]:
 
 
 def mention_latest_attempt(key: str, attempts: Sequence[Mapping[str, Any]]) -> None:
-    """Say on stderr if there are several attempts, because the first one's abort is then not the outcome."""
+    """Say on stderr if there are several attempts, because the latest one has a different key than the user gave."""
     if len(attempts) > 1:
-        latest = attempts[-1]
         print(
-            f"outlast: the transaction with the key {key} was aborted, and its client tried again. The latest attempt"
-            f" is {latest['gid']} ({latest['state']}), with the key {latest.get('key')}",
+            f"outlast: the client made {len(attempts)} attempts for the key {key}. The latest attempt is "
+            f"{attempts[-1]['gid']}",
             file=sys.stderr,
         )
 

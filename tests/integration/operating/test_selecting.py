@@ -84,7 +84,7 @@ def test_a_key_selects_only_its_own_transaction(client, tx):
     gids = {key: begin(client, key) for key in ("order-17", "order-1700", "order-17-2", "a/b c?")}
     for key, gid in gids.items():
         assert tx("show", key).startswith(f"{gid} ")
-    assert "nor is it a current idempotency key" in tx("show", "order-1", status=1)
+    assert "No transaction has this idempotency key" in tx("show", "order-1", status=1)
     assert "no transaction has the key 'order'" in tx("abort", "--key", "order-1700", "--key", "order", status=1)
     tx("abort", "--key", "order-17")
     assert [key for key, gid in gids.items() if client.get(gid).decision] == ["order-17"]
@@ -93,26 +93,27 @@ def test_a_key_selects_only_its_own_transaction(client, tx):
 def test_a_key_leads_to_the_latest_attempt_of_its_submission(client, tx, capsys):
     conflicts = [Branch("desk", {"op": "conflict"})]
     first = client.submit(conflicts, key="order-17", tries=1).gid
-    assert main(["tx", "abort", "--key", "order-17"]) == 0
+    assert "'order-17' may still commit" in tx("abort", "--key", "order-17", status=3)
+    assert main(["tx", "abort", first]) == 0
     assert "its client may try again" in capsys.readouterr().err
 
     assert client.submit(conflicts, key="order-17", tries=2).key == "order-17/try-2"
     latest = begin(client, "order-17/try-3")
     assert main(["tx", "show", "order-17"]) == 0
     said = capsys.readouterr()
-    assert said.out.startswith(f"{first} ")
-    assert f"The latest attempt is {latest} " in said.err
+    assert said.out.startswith(f"{latest} ")
+    assert f"3 attempts for the key order-17. The latest attempt is {latest}\n" in said.err
     assert tx("abort", "--key", "order-17").startswith(f"{latest} ")
     assert (client.get(latest).decision, client.get(latest).retryable) == ("abort", False)
 
 
-def test_aborting_several_keys_names_those_that_a_client_may_retry(client, capsys):
-    retryable = client.submit([Branch("desk", {"op": "conflict"})], key="order-17", tries=1).gid
+def test_aborting_several_keys_names_those_that_a_client_may_retry(client, tx):
+    client.submit([Branch("desk", {"op": "conflict"})], key="order-17", tries=1)
     undecided = begin(client, "order-18")
-    assert main(["tx", "abort", "--key", "order-17", "--key", "order-18"]) == 0
-    warnings = capsys.readouterr().err
-    assert f"{retryable} had already been aborted by a temporary failure" in warnings
-    assert undecided not in warnings
+    warnings = tx("abort", "--key", "order-17", "--key", "order-18", status=3)
+    assert "'order-17' may still commit" in warnings
+    assert "order-18" not in warnings
+    assert client.get(undecided).decision == "abort"
 
 
 def test_a_key_whose_later_attempt_has_committed_cannot_be_aborted(client, tx):
