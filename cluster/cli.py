@@ -66,7 +66,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     words = sys.argv[1:] if argv is None else argv
     # No option before the subcommand takes a value, so the first other word is the subcommand.
     command = next((word for word in words if not word.startswith("-")), "")
-    arguments = parser(command).parse_args(words, argparse.Namespace(command_line=list(words)))
+    arguments, unknown = parser(command).parse_known_args(words, argparse.Namespace(command_line=list(words)))
+    if unknown:  # argparse would show the top-level usage, which does not list the subcommand's options
+        arguments.usage_error(f"unrecognized arguments: {' '.join(unknown)}")
     if argv is None:
         freeze_imported_modules()
     if command in _NODES and sys.platform != "linux":
@@ -124,6 +126,7 @@ def parser(only: str | None = None) -> argparse.ArgumentParser:
         epilog="To get started, run `outlast demo`, or run `outlast up --shop` and try the example that it prints.",
         formatter_class=Formatter,
     )
+    root.set_defaults(usage_error=root.error)
     root.add_argument("--version", action="version", version=f"outlast {version('outlast')}")
     commands = add_commands(root, "COMMAND")
     for name, (module, summary) in COMMANDS.items():

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from outlast.coordinator.reading.environment import variable
 from outlast.coordinator.telemetry.printing import say
 from outlast.participants.cli.argument_types import a_port
 
@@ -201,7 +202,8 @@ async def _announce(cluster: LocalCluster, arguments: argparse.Namespace) -> Non
 
 def _where(data: Path) -> str:
     """The option that lets a command find the cluster in `data`, if it needs one."""
-    return "" if str(data) == DEFAULT_DATA else f" --data {shlex.quote(str(data))}"
+    is_found_by_default = str(data) == DEFAULT_DATA and not variable("OUTLAST_URL")
+    return "" if is_found_by_default else f" --data {shlex.quote(str(data))}"
 
 
 def _trust(cluster: LocalCluster) -> str:
@@ -303,7 +305,17 @@ async def _remote_status(arguments: argparse.Namespace, caller: Caller) -> int:
             lines.append((row["id"], row["url"], f"{state}{notes}"))
         _print_table(lines, (10, 32))
         _show_summary(says)
-    return OK if says["ready"] else complain(f"{says['node']} is not ready yet; try again in a second", FAILED)
+    return OK if says["ready"] else complain(_why_not_ready(says), FAILED)
+
+
+def _why_not_ready(says: dict[str, Any]) -> str:
+    unreachable = [row["id"] for row in says["nodes"] if not row.get("reachable", True)]
+    if says["leader"] is None and unreachable:
+        return (
+            f"{says['node']} has no leader, and cannot reach {', '.join(unreachable)}. Start the nodes that are down, "
+            "or repair the network"
+        )
+    return f"{says['node']} is not ready yet; try again in a second"
 
 
 async def _ready_view(caller: Caller) -> dict[str, Any] | None:

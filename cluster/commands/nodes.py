@@ -16,7 +16,7 @@ from ..http_client import ApiResponse, Caller, NotConnected, Unreachable, Unveri
 from ..local.layout import Running, read_running
 from ..local.process import ProcessTrouble
 from ..response_checks import Refusal
-from .options import DEFAULT_DATA, add_data, add_json
+from .options import add_data, add_json, has_data_option
 from .terminal import FAILED, UNKNOWN, USAGE, complain, print_json
 
 
@@ -27,7 +27,7 @@ class Usage(Exception):
 def add_nodes(command: argparse.ArgumentParser) -> None:
     """Adds the options that name the nodes and their token."""
     command.add_argument(
-        "--url", action="append", default=[], help="a node's URL (default: OUTLAST_URL, or the cluster in --data)"
+        "--url", action="append", default=[], help="a node's URL (default: OUTLAST_URL, unless you pass --data)"
     )
     command.add_argument(
         "--token-file", type=a_path, metavar="FILE", help="a file with the bearer token to send to nodes"
@@ -92,7 +92,7 @@ def names_nodes(arguments: argparse.Namespace) -> bool:
 
     Copies the environment's settings into `arguments`. The environment is ignored if `--data` names a directory.
     """
-    if not arguments.url and arguments.data == Path(DEFAULT_DATA):
+    if not arguments.url and not has_data_option(arguments):
         arguments.url = variable("OUTLAST_URL").replace(",", " ").split()
     if arguments.url:
         for name in ("ca", "token_file"):

@@ -15,6 +15,9 @@ from .terminal import USAGE
 
 DEFAULT_DATA: Final = ".outlast"
 
+_OMITTED_DATA: Final = Path(DEFAULT_DATA)
+"""The value of `--data` if the option is omitted. Only its identity tells it apart from `--data .outlast`."""
+
 if TYPE_CHECKING:
     Commands = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001  # it has no public name
 
@@ -32,7 +35,9 @@ class Formatter(argparse.RawDescriptionHelpFormatter):
 def add_command(commands: "Commands", name: str, summary: str) -> argparse.ArgumentParser:
     """Add a command, without arguments yet."""
     description = summary[0].upper() + summary[1:] + "."
-    return commands.add_parser(name, help=summary, description=description)
+    command = commands.add_parser(name, help=summary, description=description)
+    command.set_defaults(usage_error=command.error)
+    return command
 
 
 def add_commands(parser: argparse.ArgumentParser, metavar: str) -> "Commands":
@@ -52,6 +57,7 @@ def add_verb(command: argparse.ArgumentParser, name: str, summary: str) -> argpa
     The subcommand is selected if `name` is the command's first argument.
     """
     verb = argparse.ArgumentParser(prog=f"{command.prog} {name}", description=summary[0].upper() + summary[1:] + ".")
+    verb.set_defaults(usage_error=verb.error)
     parse_own = command.parse_known_args
 
     def parse(words: Sequence[str], namespace: Any = None) -> tuple[Any, list[str]]:
@@ -89,10 +95,15 @@ def add_data(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--data",
         type=a_path,
-        default=Path(DEFAULT_DATA),
+        default=_OMITTED_DATA,
         metavar="DIR",
         help="the local cluster's directory (%(default)s)",
     )
+
+
+def has_data_option(arguments: argparse.Namespace) -> bool:
+    """Whether the user passed `--data`, even if it names the default directory."""
+    return arguments.data is not _OMITTED_DATA
 
 
 def add_json(command: argparse.ArgumentParser) -> None:

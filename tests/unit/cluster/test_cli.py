@@ -207,8 +207,9 @@ def test_former_names_of_options_work(
     capsys: pytest.CaptureFixture[str], command: str, former: str, today: str
 ) -> None:
     words = command.split()
+    root = parser()
     for given in ([former, "x"], [f"{former}=x"]):
-        assert vars(parser().parse_args([*words, *given])) == vars(parser().parse_args([*words, today, "x"]))
+        assert root.parse_args([*words, *given]) == root.parse_args([*words, today, "x"])
     listed = options(capsys, *words)
     assert today in listed
     assert former not in listed
@@ -709,7 +710,7 @@ async def test_a_long_list_is_fetched_in_pages_of_the_maximum_size(fake: tuple[F
 async def test_abort_requires_gids_or_a_filter(fake: tuple[FakeNode, str], tx: Tx, words: list[str]) -> None:
     status, stdout, stderr = await tx("abort", "--yes", *words)
     assert (status, stdout, fake[0].asked) == (2, "", [])
-    assert "nothing was cancelled: specify either gids, or --all with a filter" in stderr
+    assert "nothing was cancelled: select transactions in one of two ways" in stderr
 
 
 async def test_abort_all_cancels_nothing_if_an_older_leader_lacks_the_filter(
@@ -888,10 +889,12 @@ async def test_the_caller_honors_retry_after(fake: tuple[FakeNode, str], monkeyp
 
 
 async def test_a_submission_to_an_overloaded_cluster_reports_the_overload(fake: tuple[FakeNode, str], tx: Tx) -> None:
-    fake[0].answers = [(429, {"detail": "participant a is slow; nothing was begun", "retry_after_s": 60.0})]
+    fake[0].answers = [(429, {"detail": "participant a is slow; no transaction was started", "retry_after_s": 60.0})]
     status, stdout, stderr = await tx("submit", "--branch", "a={}")
     assert (status, stdout) == (1, "")
-    assert stderr == "outlast: gave up, as the cluster is overloaded: participant a is slow; nothing was begun\n"
+    assert (
+        stderr == "outlast: gave up, as the cluster is overloaded: participant a is slow; no transaction was started\n"
+    )
 
 
 # ------------------------------------------------------------------------------------------------ keeping watch

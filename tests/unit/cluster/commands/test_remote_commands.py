@@ -37,6 +37,18 @@ def test_an_explicit_data_directory_overrides_the_environment(outlast, tmp_path)
     assert "there is no cluster in" in outlast("tx", "list", "--data", str(tmp_path), status=1)
 
 
+def test_the_default_directory_overrides_the_environment_if_it_is_named(outlast, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert "there is no cluster in .outlast" in outlast("tx", "list", "--data", ".outlast", status=1)
+
+
+@pytest.mark.parametrize("command", ["tx abort", "status", "participant check"])
+def test_an_unknown_option_shows_the_usage_of_its_command(command, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        main([*command.split(), "http://127.0.0.1:1", "--kye"])
+    assert f"outlast {command}: error: unrecognized arguments: " in capsys.readouterr().err
+
+
 def test_participants_are_registered_moved_and_removed(outlast):
     assert outlast("participants", "list") == ""
     said = outlast("participants", "register", "stock", "http://127.0.0.1:7201/", "--batch", "--topic", "order.placed")
