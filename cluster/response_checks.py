@@ -224,10 +224,10 @@ def awaited(each: dict[str, Any]) -> str:
             words = {
                 "vote": f"the vote {of}",
                 "ack": f"the acknowledgement {of}",
-                "step": f"{each['participant']} to do {each['branch']}",
-                "undo": f"{each['participant']} to undo {each['branch']}",
+                "step": f"{each['participant']} to run the step {each['branch']}",
+                "undo": f"{each['participant']} to compensate the step {each['branch']}",
             }.get(what, f"{what} {of}")
-            down = f", which has not answered since {each['down_since']}" if each["down_since"] else ""
+            down = f"; the participant has not answered since {each['down_since']}" if each["down_since"] else ""
             trouble = f": {with_exception(each['trouble'], each)}" if each["trouble"] else ""
             tries = f", tried {each['tries']} times since {each.get('since')}" if each.get("tries") else ""
             stuck = f" (stuck{tries})" if each.get("stuck") else ""

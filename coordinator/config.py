@@ -395,6 +395,14 @@ def _path(text: str, what: str, base: Path) -> Path:
 
 _SCALARS: Final = (str, int, float)
 
+_TYPE_NAMES: Final = {str: "a string in quotes", int: "an integer", float: "a number, without quotes or a unit"}
+
+_SECTION_OF: Final = {
+    item.name: section
+    for section, kind in (("limits", Limits), ("timing", Timing), ("compatibility", Compatibility))
+    for item in fields(kind)
+}
+
 
 _IN_FILES: Final = ("secret", "participant_token")
 """Settings that can be read from a separate file, named by `NAME_file`."""
@@ -409,13 +417,15 @@ def _build(kind: type, values: object, where: str) -> Any:
     known = {item.name: item for item in fields(kind) if item.name not in _NO_SETTINGS}
     for name, value in values.items():
         if name not in known:
+            if section := _SECTION_OF.get(name):
+                raise ConfigError(f"{where} has no setting {name!r}; it belongs in the section [{section}]")
             files = [f"{each}_file" for each in _IN_FILES if each in known]
             raise ConfigError(f"{where} has no setting {name!r}; valid settings are {', '.join([*known, *files])}")
         wanted = known[name].type
         if wanted in _SCALARS or wanted == str | None:
             accepted = (int, float) if wanted is float else (wanted,) if wanted in _SCALARS else (str,)
             if type(value) not in accepted:
-                raise ConfigError(f"{name} in {where} must be of type {accepted[-1].__name__}")
+                raise ConfigError(f"{name} in {where} must be {_TYPE_NAMES[accepted[-1]]}")
     missing = [
         item.name
         for item in known.values()

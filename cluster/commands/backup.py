@@ -50,7 +50,7 @@ def backup(arguments: argparse.Namespace) -> int:
         _show(arguments, arguments.file, header, size)
         return OK
     if arguments.file.exists():
-        raise ProcessTrouble(f"{arguments.file} is there already; choose another name, or move that file")
+        raise ProcessTrouble(f"{arguments.file} already exists; choose another name, or move that file")
     return with_nodes(arguments, _backup)
 
 
@@ -166,6 +166,12 @@ def _show(arguments: argparse.Namespace, file: Path, header: CopyHeader, size: i
 # ------------------------------------------------------------------------------------------------ restore
 
 
+_LOST_KEYS: Final = (
+    "idempotency keys that were first used after the backup are lost. If a client retries a request with such a key, "
+    "the transaction runs again (`outlast help BACKUP`)"
+)
+
+
 def restore_arguments(command: argparse.ArgumentParser) -> None:
     """Adds the arguments of `outlast restore`."""
     command.set_defaults(run=restore)
@@ -217,6 +223,7 @@ async def _restore(arguments: argparse.Namespace, caller: Caller, header: CopyHe
         file=sys.stderr if arguments.json else sys.stdout,
         flush=True,
     )
+    complain(_LOST_KEYS, OK)
     found = await await_reconciliation(caller, arguments.wait)
     _show_status(arguments, found)
     return OK if not found["open"] else _still_open(found)
@@ -301,15 +308,16 @@ def _show_status(arguments: argparse.Namespace, found: dict[str, Any]) -> None:
 
 def status_lines(found: dict[str, Any]) -> Iterator[str]:
     """Describe the progress of the reconciliation."""
-    settled = ", ".join(f"{count} {what}" for what, count in found["settled"].items())
+    outcomes = {"forgotten": "with an unknown outcome"}
+    settled = ", ".join(f"{count} {outcomes.get(what, what)}" for what, count in found["settled"].items())
     if found["awaits_copy"]:
         yield "this cluster is waiting for a backup to be restored: outlast restore FILE"
         return
     if not found["open"]:
-        yield f"nothing is left to reconcile; settled under the current leader: {settled}"
+        yield f"nothing is left to reconcile; the current leader's results: {settled}"
         return
     yield (
-        f"reconciling: {found['undecided']} undecided, {found['prepared']} prepared at participants; settled: {settled}"
+        f"reconciling: {found['undecided']} undecided, {found['prepared']} prepared at participants; so far: {settled}"
     )
     for name, view in found["participants"].items():
         if view["trouble"] or view["can_tell"] is False:

@@ -185,10 +185,11 @@ def _show(report: Report) -> None:
         more = "+" if report.more_in_flight else ""
         print(f"in flight: {len(report.in_flight)}{more}")
         for flight in sorted(report.in_flight, key=lambda each: -each.age_s)[:_SHOWN]:
-            print(f"  {flight.gid}  {flight.state} for {lasting(flight.age_s)}: {one_line('; '.join(flight.why))}")
+            why = one_line("; ".join(flight.why))
+            print(f"  {flight.gid}  {flight.state}, started {lasting(flight.age_s)} ago: {why}")
         if len(report.in_flight) > _SHOWN:
             print(f"  and {len(report.in_flight) - _SHOWN} newer ones (--json shows all)")
     if report.restart is not None:
-        print(f"would restarting a coordinator help? {'yes' if report.restart.helps else 'no'}: {report.restart.why}")
+        print(f"restarting nodes {'will' if report.restart.helps else 'will not'} help: {report.restart.why}")
     print(f"inspected: {', '.join(report.seen) or 'nothing'}")
     print(f"result: {_RESULTS[report.status]} (exit status {int(report.status)})")

@@ -261,6 +261,11 @@ def _source_directories(operations: str) -> list[Path]:
     return [here, *(place for each in places if not (place := Path(each).resolve()).is_relative_to(here))]
 
 
+def _may_be_mistyped(arguments: argparse.Namespace) -> bool:
+    """Whether SQLite is about to create the database, although there is no `--init-sql` to fill it."""
+    return arguments.kind == "sqlite" and not arguments.init_sql and not Path(arguments.database).exists()
+
+
 async def _participant(arguments: argparse.Namespace) -> int:
     from outlast.coordinator.telemetry.log_filter import report_errors
     from outlast.participants.cli.arguments import read_tokens
@@ -296,6 +301,7 @@ async def _participant(arguments: argparse.Namespace) -> int:
             client_ca=arguments.client_ca,
         )
         sys.path.insert(0, os.getcwd())  # where `python -m` would look for the operations, too
+        is_new = _may_be_mistyped(arguments)
         manager = chosen_manager(arguments)
     except SettingsError as error:
         raise Usage(str(error)) from error
@@ -315,8 +321,13 @@ async def _participant(arguments: argparse.Namespace) -> int:
     reload_signal.connect(served.reload)
     try:
         say(f"listening on {served.url}")
+        if is_new:
+            say(f"{arguments.database} did not exist, so it was created as a new database", on_stderr=True)
         if not nodes:
-            say("there is no node to ask about branches in doubt: specify the nodes with --coordinator", on_stderr=True)
+            say(
+                "no nodes are configured, so this participant cannot look up missed decisions: use --coordinator",
+                on_stderr=True,
+            )
         if arguments.register:
             await _register(arguments, served.url, served.topics, served.operations, token, stop)
         await stop.wait()

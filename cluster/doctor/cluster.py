@@ -305,7 +305,7 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
             f"node {node.url}",
             Severity.WARNING,
             "node_down",
-            f"the node does not answer: {node.trouble}; the cluster works as long as {majority} of {size} nodes are up",
+            f"the node does not answer: {node.trouble}; the cluster needs {majority} of its {size} nodes",
             (
                 "the node is a learner: if it is permanently gone, remove its [[nodes]] entry from the configuration "
                 "files"
@@ -324,9 +324,9 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
             "cluster",
             Severity.WARNING,
             "reconciling",
-            "after a restore, the cluster is still reconciling with the participants to find transactions that the "
-            "backup lacks",
-            "see which participants have not answered: outlast restore --status (`outlast help BACKUP`)",
+            "a restore is unfinished: the cluster is either waiting for its backup, or reconciling with the "
+            "participants to find transactions that the backup lacks",
+            "see what the restore is waiting for: outlast restore --status (`outlast help BACKUP`)",
         )
 
 
@@ -551,7 +551,7 @@ def restart(facts: ClusterFacts) -> Restart:
     if facts.leader is None:
         if len(answering) < len(facts.nodes):
             missing = ", ".join(node.url for node in facts.nodes if node.says is None)
-            why = f"there is no leader: start the nodes that are down ({missing}); restarting the others does not help"
+            why = f"there is no leader, so start the nodes that are down ({missing}). Leave the other nodes running"
             return Restart(helps=True, why=why)
         return Restart(helps=False, why="there is no leader although all nodes answer: they cannot reach each other")
     if facts.unfinished is None:
@@ -565,13 +565,11 @@ def restart(facts: ClusterFacts) -> Restart:
     contradicting = sorted({each["participant"] for each in waits if each["for"] == "operator"})
     parts = []
     if decided:
-        parts.append(
-            f"{len(decided)} of {len(facts.unfinished)} in flight are decided, which a restart does not change"
-        )
+        parts.append("a restart cannot change a decision that has been made")
     if down:
         parts.append(f"{', '.join(down)} would not answer a new leader either")
     if contradicting:
         parts.append(f"{', '.join(contradicting)} would contradict a new leader too")
     if len(decided) < len(facts.unfinished):
-        parts.append("the undecided ones depend on votes or their timeout, whichever node is the leader")
+        parts.append("a new leader would wait for the same participants, applications and approvals")
     return Restart(helps=False, why="; ".join(parts))

@@ -57,23 +57,23 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
     # A participant that keeps running may finish the work itself, and one that did not answer may have done so already.
     stop_and_check = f"stop {participant}, and check in its data"
     if each["for"] in ("undo", "operator"):
-        what = "undo"
+        what = "compensate"
         by_hand = (
             f"{stop_and_check} whether the step took effect and has not been compensated. Only in that case, "
             f"compensate it manually. In either case, then run: {resolve} --abort --note '...'"
         )
     elif txn["decision"] is None and "closing" not in txn:
-        what, by_hand = "do", f"cancel the saga: outlast tx abort {gid}"
+        what, by_hand = "run", f"cancel the saga: outlast tx abort {gid}"
     elif txn["decision"] is None:
-        what = "report whether it has done"
+        what = "report whether it has run"
         by_hand = (
             f"{stop_and_check} whether the step is done. Your answer decides the saga: "
             f"{resolve} --commit|--abort --note '...'"
         )
     elif is_unsendable:
-        what, by_hand = "do", f"perform the step manually, then run: {resolve} --commit --note '...'"
+        what, by_hand = "run", f"perform the step manually, then run: {resolve} --commit --note '...'"
     else:
-        what = "do"
+        what = "run"
         by_hand = (
             f"{stop_and_check} whether the step is done. If it is not, perform it manually. In either case, then run: "
             f"{resolve} --commit --note '...'"
@@ -91,8 +91,11 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
         elif stuck and each["for"] == "step":
             by_hand = f"{give_up}; or give up only this event: {resolve} --commit --note '...'"
     said = each["trouble"] or "no answer"
-    first = f"fix {participant}: the call is retried within a minute, and its last error is shown until then. Otherwise"
-    what = f"{participant} keeps failing to {what} {branch}"
+    first = (
+        f"fix the cause in {participant}. Outlast retries within a minute, and shows the last error until then. If you "
+        "cannot fix the cause,"
+    )
+    what = f"participant {participant} keeps failing to {what} the step {branch}"
     if is_unsendable:
         what = f"the step {branch} cannot be sent to {participant}"
         first = "retries cannot supply the missing result, so"

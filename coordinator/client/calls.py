@@ -323,8 +323,8 @@ def _gave_up(
     """The exception to raise after the last attempt. `what` describes the request and how it failed."""
     status, code = (None, None) if answer is None else (answer.status, answer.code)
     if perhaps_done:
-        # The last response may say that nothing was done, which covers only that attempt.
-        text = f"{what}; the request may have been done by one of the attempts"
+        # The last response may say that it had no effect, which covers only that attempt.
+        text = f"{what}; the request's outcome is unknown, because one of its attempts may have taken effect"
         return OutcomeUnknown(text, code=code, status=status, key=key, gid=gid)
     if answer is not None and status == 429:
         retry_after_s = answer.retry_after_s if answer.retry_after_s is not None else BACKOFF_MAX_S

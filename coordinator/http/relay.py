@@ -160,7 +160,7 @@ class Relay:
         """
         if self._log.trouble is not None and self._config.node in self._log.joining():
             # This node will not learn of a leader soon, so send the client elsewhere right away.
-            raise NoLeader(f"{self._log.trouble}. Nothing was done, try another node")
+            raise NoLeader(f"{self._log.trouble}. This attempt had no effect, so try another node")
         passed_on = PASSED_ON in request.headers
         deadline_s = began_s + (PASSED_ON_PATIENCE_S if passed_on else LEADER_PATIENCE_S)
         led_s, again_s, perhaps_done = 0.0, _ASK_AGAIN_S, False
@@ -208,7 +208,9 @@ class Relay:
         why = f"; not connected: {', '.join(sorted(missing))}" if missing else ""
         if missing and self._config.node in self._log.joining():
             why += ". A new cluster starts only when all its nodes are running"
-        return NoLeader(f"there is no leader, or this node cannot reach it{why}. Nothing was done, try again")
+        return NoLeader(
+            f"there is no leader, or this node cannot reach it{why}. This attempt had no effect, and can be retried"
+        )
 
     async def _pass_on(
         self,

@@ -54,6 +54,8 @@ class Routing:
 def _nothing(method: str, path: str, allowed: str) -> HttpResponse:
     status = HTTPStatus.METHOD_NOT_ALLOWED if allowed else HTTPStatus.NOT_FOUND
     hint = f": the allowed methods are {allowed}" if allowed else _hint(path)
+    if allowed and path.endswith("/complete"):
+        hint += ". To answer in a browser, open the signed link's `page` or `url`"
     return problem(
         status.value,
         status.phrase,

@@ -15,7 +15,7 @@ class Overloaded(TooMany):
 
     def __init__(self, participant: str, retry_after_s: float) -> None:
         super().__init__(
-            f"participant {participant} cannot keep up with the load; nothing was begun, retry in "
+            f"participant {participant} cannot keep up with the load; no transaction was started, so retry in "
             f"{retry_after_s:.1f} s",
             code="participant_backlog",
             retry_after_s=retry_after_s,
@@ -41,7 +41,8 @@ class Capacity:
         self._check_ledger()
         if self._driver.undecided + len(self._sequences) >= limits.max_in_flight:
             raise TooMany(
-                f"{limits.max_in_flight} transactions are undecided (max_in_flight); nothing was begun, retry later",
+                f"{limits.max_in_flight} transactions are undecided (max_in_flight); no transaction was started, "
+                "so retry later",
                 code="too_many_in_flight",
             )
         self.check_participants(participants, key)
@@ -59,7 +60,7 @@ class Capacity:
         self._check_ledger()
         if self._driver.sagas + len(self._sequences) >= limits.max_sagas:
             raise TooMany(
-                f"{limits.max_sagas} sagas have not ended (max_sagas); nothing was begun, retry later",
+                f"{limits.max_sagas} sagas have not ended (max_sagas); no transaction was started, so retry later",
                 code="too_many_sagas",
             )
         for name in dict.fromkeys(participants):
@@ -73,16 +74,16 @@ class Capacity:
         limits = self._limits
         if len(self._ledger) + len(self._sequences) >= limits.max_retained:
             raise TooMany(
-                f"{limits.max_retained} transactions are retained (max_retained); nothing was begun. Space is freed "
-                f"as they expire, {limits.retention_s:.10g} s after they end",
+                f"{limits.max_retained} transactions are retained (max_retained); no transaction was started. "
+                f"Space is freed as they expire, {limits.retention_s:.10g} s after they end",
                 code="too_many_retained",
                 retry_after_s=self._look_again_s,
             )
         if self._driver.retained_bytes >= limits.max_retained_bytes:
             raise TooMany(
                 f"the retained transactions and their results have reached {limits.max_retained_bytes} bytes "
-                f"(max_retained_bytes); nothing was begun. Space is freed as they expire, {limits.retention_s:.10g} s "
-                "after they end",
+                f"(max_retained_bytes); no transaction was started. Space is freed as they expire, "
+                f"{limits.retention_s:.10g} s after they end",
                 code="too_many_retained",
                 retry_after_s=self._look_again_s,
             )
@@ -119,6 +120,6 @@ class Capacity:
         self._metrics.sent_away.labels(name).inc()
         return TooMany(
             f"participant {name} has {self._limits.max_owed_per_participant} unanswered messages "
-            "(max_owed_per_participant); nothing was begun, retry later",
+            "(max_owed_per_participant); no transaction was started, so retry later",
             code="participant_backlog",
         )

@@ -403,7 +403,7 @@ class Driver:
         self.sequences.take_over(epoch)
         self.stamps.take_over(epoch)
         count = self._adoption.begin()
-        _log.info("node %s leads epoch %d; %d transactions to finish", self._config.node, epoch, count)
+        _log.info("node %s became the leader in epoch %d; open transactions: %d", self._config.node, epoch, count)
         self._housekeeper.tell_time()
         self.level.watch()
 
@@ -458,7 +458,7 @@ class Driver:
                     if self.leadership.epoch is not None and entry.name in self._ledger.participants:
                         self.delivery.moved(self._ledger.participants[entry.name])
                 case Raised():
-                    _log.info("this cluster works at level %d from now on", self._ledger.level)
+                    _log.info("the cluster's log format is now level %d", self._ledger.level)
                     self._housekeeper.tell_time()
                 case Resolved() if txn is not None:
                     _log.warning(

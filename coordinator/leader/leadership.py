@@ -133,7 +133,7 @@ class OwnLeadership:
         self._group_commit.close()
         if self.epoch is None:
             return
-        _log.info("node %s no longer leads epoch %d", self._node, self.epoch)
+        _log.info("node %s is no longer the leader of epoch %d", self._node, self.epoch)
         self.epoch = None
         self._timers.cancel()
         self._on_step_down()

@@ -212,6 +212,7 @@ def branch_too_alike(gid: str, name: str, other: str) -> Conflict:
 def unknown_participant(name: str) -> Unprocessable:
     """The participant is not registered."""
     return Unprocessable(
-        f"participant {name!r} is not registered; nothing was begun. Register it with PUT /v1/participants/{name}",
+        f"participant {name!r} is not registered; no transaction was started. "
+        f"Register it with PUT /v1/participants/{name}",
         code="unknown_participant",
     )

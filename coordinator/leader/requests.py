@@ -185,7 +185,8 @@ class Requests:
                 return await self._found(holder, new)
         if new.active and new.protocol == SAGA:
             raise Unprocessable(
-                "a saga cannot be an application-managed transaction: submit its steps instead; nothing was begun"
+                "a saga cannot be an application-managed transaction: submit its steps instead; "
+                "no transaction was started"
             )
         if new.active:
             self._level.require(ENTRY_LEVELS[Opened], "application-managed transactions")
@@ -225,7 +226,7 @@ class Requests:
     def _require_free_covers(self, new: NewTransaction) -> None:
         """Refuse early, without a log entry, what the ledger would reject."""
         if new.key in new.covers:
-            raise Unprocessable("covers must not contain the saga's own Idempotency-Key; nothing was begun")
+            raise Unprocessable("covers must not contain the saga's own Idempotency-Key; no transaction was started")
         for key in new.covers:
             if (holder := self._ledger.holder(key)) is not None:
                 raise _cannot_cover(key, holder)
@@ -550,11 +551,12 @@ class Requests:
             return uncertain
         knowledge = self._ledger.knowledge(gid)
         if knowledge is Knowledge.FORGOTTEN:
-            return Gone(f"{gid} has expired, or never existed; its retention time is over")
+            lost = ", was lost when the cluster was restored," if self._ledger.epoch_base else ","
+            return Gone(f"the outcome of {gid} is unknown: its record has expired{lost} or never existed")
         if knowledge is Knowledge.LOST:
             return being_found_out(gid)
         if knowledge is Knowledge.FOREIGN:
-            return NotFound(f"{gid[:100]!r} is not a gid of cluster {self._config.cluster}")
+            return NotFound(f"{gid[:100]!r} is not a transaction ID (gid) of cluster {self._config.cluster}")
         return NotFound(f"there is no transaction {gid}")
 
     def read(self, gid: str) -> Transaction:
@@ -654,7 +656,7 @@ class Requests:
 
 def _cannot_cover(key: str, holder: Transaction) -> Unprocessable:
     return Unprocessable(
-        f"the key {key!r} in covers belongs to {holder.gid}; nothing was begun", code="idempotency_key_reused"
+        f"the key {key!r} in covers belongs to {holder.gid}; no transaction was started", code="idempotency_key_reused"
     )
 
 

@@ -235,7 +235,11 @@ class Inquiry:
         elif self._quiet >= _QUIET_ROUNDS and self._open(lost):
             applied = await self._requests.log(LostRangeNoted(closed=True), 50)
             if applied.verdict is Verdict.APPLIED:
-                _log.warning("reconciliation after the restore has ended: %s", self._counts())
+                _log.warning(
+                    "reconciliation after the restore has ended: %(committed)d committed, %(aborted)d aborted, "
+                    "%(forgotten)d with an unknown outcome",
+                    self._counts(),
+                )
         return progress
 
     def _undecided(self, lost: LostRange) -> list[Transaction]:

@@ -198,4 +198,7 @@ def _decision_unseen(steps: Collection[RecordedStep]) -> tuple[Decision, str]:
     is_whole = len(_done(steps)) >= max((step.deciding for step in steps), default=1)
     if is_whole and not any(step.state in _NEVER for step in steps):
         return Decision.COMMIT, "all steps needed for the commit are done"
-    return Decision.ABORT, "its decision was lost, and not all steps needed for the commit are done"
+    return (
+        Decision.ABORT,
+        "the backup has no decision for it, and some steps that it needs in order to commit are not done",
+    )

@@ -40,8 +40,9 @@ def lock_exclusively(path: Path) -> int:
     except BlockingIOError:
         unlock(descriptor)
         raise AlreadyOpen(
-            f"{path} is in use by another resource manager, and only one may open it. To share one among the "
-            "workers of a web application, give MountedParticipant a socket"
+            f"{path} is in use by another resource manager, probably in a participant that is still running. Stop that "
+            "participant first. If the workers of a web application must share the file, pass `socket` to "
+            "MountedParticipant"
         ) from None
     return descriptor
 

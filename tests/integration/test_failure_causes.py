@@ -114,7 +114,7 @@ async def test_exceptions_are_shown_and_their_messages_only_after_opting_in(node
     print_transaction(shown)
     printed = capsys.readouterr().out
     assert f"operation_failed (LookupError{suffix})" in printed
-    assert f"to undo seats: operation_failed (ZeroDivisionError{suffix})" in printed
+    assert f"to compensate the step seats: operation_failed (ZeroDivisionError{suffix})" in printed
     assert (SECRET in str(shown)) == opted_in
 
 

@@ -43,7 +43,7 @@ class Client:
         self.done = False
         self.told = 0
         self.refusal = ""
-        """Why it was last told that nothing was begun."""
+        """Why it was last told that no transaction was started."""
 
     async def live(self) -> None:
         """Transfer until the world comes to its end; then once more, which must succeed."""

@@ -132,7 +132,7 @@ def _name(branch: dict[str, Any]) -> str:
 
 def _by_hand(branch: dict[str, Any]) -> str:
     resolved = branch["resolved"]
-    return f"{resolved['outcome']} by an operator, {resolved['at']}" + (
+    return f"{resolved['outcome']} recorded by an operator, {resolved['at']}" + (
         f": {resolved['note']}" if resolved["note"] else ""
     )
 

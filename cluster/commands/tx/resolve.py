@@ -34,7 +34,8 @@ def resolve_arguments(command: argparse.ArgumentParser) -> None:
         "--tell",
         action="store_true",
         help="also send the outcome to the participant, instead of doing the work manually. With --abort, this runs a "
-        "saga step's compensation. It cannot run the step itself or deliver an event",
+        "saga step's compensation once: if the compensation fails, it is not retried. --tell cannot run the step "
+        "itself or deliver an event",
     )
     add_participant_access(command)
 

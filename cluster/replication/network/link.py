@@ -251,7 +251,7 @@ class Link(asyncio.Protocol):
         if type(frame) is not tuple or len(frame) != 1 or type(frame[0]) is not bytes:
             raise BadFrame("not a proof")
         if not hmac.compare_digest(frame[0], self._prove("dialer" if self.accepted else "acceptor")):
-            raise BadFrame("it does not know the secret")
+            raise BadFrame("authentication failed, because the two nodes have different secrets")
         if self.accepted:
             self._say((self._prove("acceptor"),))
         assert self._deadline is not None

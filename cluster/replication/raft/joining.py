@@ -87,8 +87,8 @@ def read_marker(journal: RaftJournal, node: str, *, members: frozenset[str], has
     )
     if not marker.voter:
         _log.warning(
-            "%s: %s holds no complete log for this node, so the node does not vote until it has joined or, in a "
-            "new cluster, until all nodes are connected",
+            "%s: %s contains no complete Raft log, so this node does not vote yet. In a new cluster, it votes once all "
+            "nodes are connected. In an existing cluster, it must first be added or rejoined",
             node,
             journal.disk.where(),
         )

@@ -31,6 +31,13 @@ _OPEN: Final = ("waiting", "running", "started")
 
 _ADDRESS: Final = "/v1/transactions/{gid}/branches/{branch}/address"
 
+_LINK_ERRORS: Final = {
+    "malformed": 'the body must be a JSON object, such as {} or {"refused": "REASON"}',
+    "not_open": "this step is not waiting for an answer",
+    "not_refusable": "this step can be completed, but not refused",
+}
+"""Explanations for the holder of a link, by error code. They are fixed, so that they reveal nothing of the saga."""
+
 
 def is_signed_link(route: Route | Stream, query: MultiMapping[str]) -> bool:
     """Whether the request relies on a signature instead of the token. A link never allows creating another link."""
@@ -125,9 +132,8 @@ class SignedLinks(RouteGroup):
             return answer({}) if request.method == "POST" else told
         kept = {name: value for name, value in told.headers.items() if name == "Retry-After"}
         code = told.headers.get("Outlast-Code", "internal")
-        return problem(
-            told.status, "Not confirmed", "a signed link reveals only the error code", code=code, headers=kept
-        )
+        detail = _LINK_ERRORS.get(code, "see `code` for the cause. Requests with a signed link get no further details")
+        return problem(told.status, "The request failed", detail, code=code, headers=kept)
 
 
 def _transaction_path(request: Request) -> str:

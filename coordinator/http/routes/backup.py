@@ -44,6 +44,7 @@ from ...wire import JSON_TYPE
 from ..exchange import Stream
 from ..forwarder import break_off
 from ..parsing import requests as parsing
+from ..rendering import date
 from .route_group import Parts, RouteGroup
 
 _log = logging.getLogger(__name__)
@@ -179,7 +180,7 @@ class BackupRoutes(RouteGroup):
             if not self._ledger.is_fresh:
                 raise NotEmpty("this cluster has had transactions since the restore began; nothing was done")
             raise NotRestored(f"the backup was rejected: {applied.detail or applied.verdict.value}; nothing was done")
-        _log.warning("restored %d transactions from a backup made at %d", header.transactions, header.made_at)
+        _log.warning("restored %d transactions from a backup made at %s", header.transactions, date(header.made_at))
         body = {"restored": header.to_plain(), "epoch_base": base, "reconciliation": self._inquiry.status()}
         return web.Response(body=json_bytes(body), content_type=JSON_TYPE)
 

@@ -67,7 +67,7 @@ def test_a_running_saga_shows_what_each_step_did_returned_and_waits_for(printed)
             "  money (payments)   step   -                    started  waits for someone to complete money"
             " (outlast tx complete)"
         ),
-        "  label              step   stock                running  waits for label to do label: busy",
+        "  label              step   stock                running  waits for label to run the step label: busy",
         "  parcel             pivot  stock, money, label  waiting  waits for money, label",
         "  pause              wait   parcel               waiting  waits for parcel",
         "  mail               retry  pause                waiting  waits for pause",
@@ -90,8 +90,8 @@ def test_an_aborted_saga_shows_what_is_stuck(printed):
     assert printed(txn)[2:] == [
         "  STEP               KIND   AFTER  STATE",
         (
-            "  stock (inventory)  step   -      undoing  waits for inventory to undo stock (stuck), which has not"
-            " answered since 2026-01-31T13:00:00.000Z: disk full"
+            "  stock (inventory)  step   -      undoing  waits for inventory to compensate the step stock (stuck);"
+            " the participant has not answered since 2026-01-31T13:00:00.000Z: disk full"
         ),
         "  money              step   stock  refused  no_money",
         "  parcel             pivot  money  skipped",
@@ -116,7 +116,7 @@ def test_a_wait_shows_its_end_when_the_node_omits_waiting_for(printed):
 def test_a_manual_resolution_is_shown_with_its_time_and_note(printed):
     by_hand = {"outcome": "abort", "at": "2026-01-31T14:00:00.000Z", "note": "refunded by phone"}
     lines = printed(saga(step("a", "undone", resolved=by_hand), heuristic="resolved", acknowledged_at=None))
-    assert lines[2].endswith("undone  abort by an operator, 2026-01-31T14:00:00.000Z: refunded by phone")
+    assert lines[2].endswith("undone  abort recorded by an operator, 2026-01-31T14:00:00.000Z: refunded by phone")
     assert lines[3] == "  heuristic: resolved, not acknowledged"
 
 

@@ -339,7 +339,9 @@ def test_unfinished_transactions_are_explained_and_a_restart_is_not_advised():
     report = judged(facts_of(says("n1"), unfinished=[{**TXN, "waiting_for": [waits]}, undecided]))
     assert codes(report) == ["transaction_stuck", "transaction_stuck"]
     (why,) = report.in_flight[0].why
-    assert why == "waits for the acknowledgement of orders (branch orders), which has not answered since then: refused"
+    assert why == (
+        "waits for the acknowledgement of orders (branch orders); the participant has not answered since then: refused"
+    )
     assert f"outlast tx resolve {GID} --branch orders --commit" in report.findings[0].todo
     assert "outlast tx abort shop-1-8" in report.findings[1].todo
     assert report.restart is not None
@@ -450,7 +452,7 @@ def test_a_failing_step_is_reported_with_its_error_and_the_command_to_resolve_it
     assert found.about == (GID, "money", "bank")
     assert "closed" in found.what
     assert f"outlast tx resolve {GID} --branch money {command}" in found.todo
-    assert "retried within a minute, and its last error is shown until then" in found.todo
+    assert "retries within a minute, and shows the last error until then" in found.todo
     assert "stop bank, and check in its data whether the step" in found.todo, "or the work may be done twice"
     assert "give-up" not in found.todo, "that command is only for events"
 

@@ -380,7 +380,7 @@ async def test_no_reachable_node_raises_unavailable() -> None:
 async def test_a_possibly_applied_request_raises_outcome_unknown(raw: bytes | None) -> None:
     async with scripted_nodes(each(raw, problem(503, "no_leader"))) as nodes, nodes.client() as client:
         timeless(client)
-        with pytest.raises(OutcomeUnknown, match="may have been done") as caught:
+        with pytest.raises(OutcomeUnknown, match="may have taken effect") as caught:
             await client.submit([Branch("stock")], timeout_s=0.01, key="k")
         assert isinstance(caught.value, Indefinite)
         assert caught.value.key == "k"

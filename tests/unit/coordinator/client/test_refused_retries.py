@@ -34,7 +34,7 @@ CONCLUSIVE = [(409, "not_active", Conflict), (422, "idempotency_key_reused", Key
 async def test_refusal_after_an_unknown_try_is_an_unknown_outcome(status, code):
     async with scripted_nodes(each(UNKNOWN), each(problem(status, code))) as nodes:
         async with nodes.client() as client:
-            with pytest.raises(OutcomeUnknown, match="may have been done") as raised:
+            with pytest.raises(OutcomeUnknown, match="may have taken effect") as raised:
                 await client.submit([Branch("stock")], key="order-1")
         assert (raised.value.key, raised.value.status, raised.value.code) == ("order-1", status, code)
         async with nodes.client() as client:

@@ -363,7 +363,7 @@ async def test_a_gid_from_a_later_epoch_is_not_reported_missing(shop: RunningNod
 
 async def test_a_long_foreign_gid_is_cut_within_its_quotes(shop: RunningNode) -> None:
     reply = await shop.call("GET", f"/v1/transactions/{'x' * 300}")
-    assert reply.json["detail"] == f"'{'x' * 100}' is not a gid of cluster test"
+    assert reply.json["detail"] == f"'{'x' * 100}' is not a transaction ID (gid) of cluster test"
 
 
 async def test_expired_transactions_stay_in_the_history_and_keys_keep_their_outcome(null: Participant) -> None:

@@ -217,7 +217,7 @@ async def test_a_leader_elected_before_applying_the_restore_takes_over(copy: byt
 async def test_backup_routes_give_a_definite_error_without_a_leader(
     copy: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody leads: nothing was begun."""
+    """Nobody leads: no transaction was started."""
     monkeypatch.setattr("outlast.coordinator.http.relay.LEADER_PATIENCE_S", 0.2)
     replicas = Replicas(nodes=NODES)
     async with three(replicas, generation=2) as (first, _second, _third):

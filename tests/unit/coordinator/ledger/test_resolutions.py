@@ -329,7 +329,7 @@ async def test_the_command_records_the_resolution_and_says_that_no_participant_w
     assert "waits for an operator: mad reports that its branch is aborted, which contradicts the decision" in out
     status, out, _ = await tx("resolve", stuck, "--branch", "mad", "--abort", "--note", "by hand")
     assert status == 0
-    assert "abort by an operator" in out
+    assert "abort recorded by an operator" in out
     assert "recorded; the participant was not told" in out
     status, out, _ = await tx("list", "--heuristic")
     assert (status, stuck in out, "mixed" in out) == (0, True, True)
