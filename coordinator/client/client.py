@@ -174,7 +174,7 @@ class Client:
             )
         may_be_repeated = key is not None
         given_key = _checked_key(key)
-        key, first = _first_try(given_key, tries)
+        key, first = first_try(given_key, tries)
         _checked_key(key_of_try(key, tries))
         retry_errors = None
         if isinstance(branches, Saga):
@@ -574,7 +574,7 @@ def key_of_try(key: str, number: int) -> str:
     return key if number == 1 else f"{key}/try-{number}"
 
 
-def _first_try(key: str, tries: int) -> tuple[str, int]:
+def first_try(key: str, tries: float) -> tuple[str, int]:
     """The original key and the attempt's number, if `key` looks like that of a later attempt.
 
     `OutcomeUnknown.key` can be such a key. A call with it must continue the original series, because a series of its

@@ -20,6 +20,7 @@ _ENDS: Final = {
     "committed": ("already committed", FAILED),
     "refused": FAILURES["refused"],
     "closing": ("not cancelled yet, because the pivot may be done", UNKNOWN),
+    "retryable": ("already aborted, but may be retried", UNKNOWN),
     "unanswered": FAILURES["unanswered"],
 }
 """The possible results of an abort, each with its description and exit status."""
@@ -56,11 +57,9 @@ def abort(arguments: argparse.Namespace) -> int:
         return complain(f"nothing was cancelled: {how}", USAGE)
     if not arguments.key:
         return _abort_selected(arguments, filters)
-    return (
-        with_nodes(arguments, _look_up_keys)
-        or _abort_selected(arguments, filters)
-        or with_nodes(arguments, _confirm_keys)
-    )
+    if (status := with_nodes(arguments, _look_up_keys)) != OK:
+        return status
+    return max(_abort_selected(arguments, filters), with_nodes(arguments, _confirm_keys))
 
 
 def _abort_selected(arguments: argparse.Namespace, filters: Mapping[str, str]) -> int:
@@ -93,9 +92,9 @@ async def _look_up_keys(arguments: argparse.Namespace, caller: Caller) -> int:
 async def _confirm_keys(arguments: argparse.Namespace, caller: Caller) -> int:
     """Check that no `--key` can still commit. An abort does not stop a client that is between two attempts."""
     status = OK
-    for key in arguments.key:
+    for key, aborted in zip(arguments.key, arguments.selected_by_key, strict=True):
         attempts = await attempts_with_key(caller, key)
-        if attempts and (attempts[-1]["decision"] != "abort" or attempts[-1].get("retryable")):
+        if attempts and (attempts[-1]["gid"] != aborted or attempts[-1].get("retryable")):
             status = complain(
                 f"the submission with the key {key!r} may still commit: an attempt had already failed with a "
                 "retryable error, so its client may try again. Stop the client, and then check the outcome with "
@@ -120,6 +119,8 @@ async def _abort_many(gids: Iterable[str], arguments: argparse.Namespace, caller
     async def abort_one(gid: str) -> str:
         answer = await caller.anywhere("POST", path_to(gid, "/abort"), within_s=EACH_WITHIN_S)
         txn = transaction(answer)
+        if txn.get("retryable") and gid in arguments.selected_by_key:
+            return "retryable"
         _warn_of_retry(arguments, txn)
         return _DECIDED[txn["decision"]]
 
@@ -139,11 +140,11 @@ async def _abort(arguments: argparse.Namespace, caller: Caller) -> int:
         _warn_of_retry(arguments, txn)
         return OK
     if txn["decision"] == "commit":
-        return complain(f"{txn['gid']} cannot be aborted: its commit was decided already", FAILED)
+        return complain(f"{txn['gid']} cannot be aborted: the cluster has already decided to commit it", FAILED)
     if txn.get("closing"):
         return complain(
-            f"{txn['gid']} is not cancelled yet: its pivot may be done, and its participant is being asked. If the "
-            "pivot is done the saga commits, and otherwise it is compensated; check with `outlast tx show "
+            f"{txn['gid']} is not cancelled yet: the cluster is asking the participant whether the pivot is done. If "
+            "so, the saga commits, and otherwise it is compensated. Check with `outlast tx show "
             f"{txn['gid']}`",
             UNKNOWN,
         )

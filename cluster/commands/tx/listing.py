@@ -4,10 +4,11 @@ import argparse
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from difflib import get_close_matches
+from math import inf
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from outlast.coordinator.client.client import MAX_KEY, key_of_try
+from outlast.coordinator.client.client import MAX_KEY, first_try, key_of_try
 from outlast.coordinator.config import ConfigError
 from outlast.coordinator.protocol.transaction import State
 from outlast.coordinator.reading.names import alike
@@ -78,11 +79,12 @@ async def attempts_with_key(caller: Caller, key: str) -> list[dict[str, Any]]:
     """
     attempts: list[dict[str, Any]] = []
     next_key = key
+    original, number = first_try(key, inf)  # the user may have copied the key of a later attempt
     while len(next_key) <= MAX_KEY and (txn := await _find_key(caller, next_key)) is not None:
         attempts.append(txn)
         if not txn.get("retryable"):
             break
-        next_key = key_of_try(key, len(attempts) + 1)
+        next_key = key_of_try(original, number + len(attempts))
     return attempts
 
 
@@ -90,7 +92,7 @@ def mention_latest_attempt(key: str, attempts: Sequence[Mapping[str, Any]]) -> N
     """Say on stderr if there are several attempts, because the latest one has a different key than the user gave."""
     if len(attempts) > 1:
         print(
-            f"outlast: the client made {len(attempts)} attempts for the key {key}. The latest attempt is "
+            f"outlast: the client has retried the transaction with the key {key}. The latest attempt is "
             f"{attempts[-1]['gid']}",
             file=sys.stderr,
         )
@@ -126,7 +128,7 @@ async def pages(
         if following is None or (limit is not None and found >= limit):
             return
         if following == after:
-            raise NotANode(f"the server is not a node: its list does not advance past {after}")
+            raise NotANode(f"the server is not an Outlast node: its list does not advance past {after}")
         after = following
 
 
@@ -151,7 +153,9 @@ def listing_arguments(command: argparse.ArgumentParser) -> None:
         action="store_true",
         help="only transactions that a participant contradicts, an operator resolved, or a restore marked incomplete",
     )
-    command.add_argument("--limit", type=a_count, default=20, help="the most transactions to list (%(default)s)")
+    command.add_argument(
+        "--limit", type=a_count, default=20, help="the maximum number of transactions to list (%(default)s)"
+    )
     command.add_argument("--after", type=a_gid, metavar="GID", help="continue the list after this transaction")
 
 

@@ -36,8 +36,10 @@ def print_transaction(txn: dict[str, Any]) -> None:
         print(f"  key: {key}")
     if txn.get("reason"):
         print(f"  reason: {one_line(txn['reason'])}")
+    if txn.get("retryable"):
+        print("  retryable: the client may try again with a new transaction")
     if txn.get("closing"):
-        print(f"  to be compensated, unless its pivot is done: {one_line(txn['closing'])}")
+        print(f"  will be compensated unless its pivot is done: {one_line(txn['closing'])}")
     if is_saga(txn) and txn["branches"]:  # an expired transaction keeps its outcome, but no branches
         for line in table((_HEADS, *_rows(txn))):
             print(f"  {line}")

@@ -93,6 +93,7 @@ def test_a_key_selects_only_its_own_transaction(client, tx):
 def test_a_key_leads_to_the_latest_attempt_of_its_submission(client, tx, capsys):
     conflicts = [Branch("desk", {"op": "conflict"})]
     first = client.submit(conflicts, key="order-17", tries=1).gid
+    assert "retryable: the client may try again" in tx("show", "order-17")
     assert "'order-17' may still commit" in tx("abort", "--key", "order-17", status=3)
     assert main(["tx", "abort", first]) == 0
     assert "its client may try again" in capsys.readouterr().err
@@ -102,24 +103,29 @@ def test_a_key_leads_to_the_latest_attempt_of_its_submission(client, tx, capsys)
     assert main(["tx", "show", "order-17"]) == 0
     said = capsys.readouterr()
     assert said.out.startswith(f"{latest} ")
-    assert f"3 attempts for the key order-17. The latest attempt is {latest}\n" in said.err
+    assert f"with the key order-17. The latest attempt is {latest}\n" in said.err
+    assert tx("show", "order-17/try-2").startswith(f"{latest} ")
     assert tx("abort", "--key", "order-17").startswith(f"{latest} ")
     assert (client.get(latest).decision, client.get(latest).retryable) == ("abort", False)
 
 
-def test_aborting_several_keys_names_those_that_a_client_may_retry(client, tx):
-    client.submit([Branch("desk", {"op": "conflict"})], key="order-17", tries=1)
-    undecided = begin(client, "order-18")
-    warnings = tx("abort", "--key", "order-17", "--key", "order-18", status=3)
-    assert "'order-17' may still commit" in warnings
-    assert "order-18" not in warnings
-    assert client.get(undecided).decision == "abort"
+def test_aborting_several_keys_names_those_that_a_client_may_retry(client, capsys):
+    gids = {
+        "retryable": client.submit([Branch("desk", {"op": "conflict"})], key="order-17", tries=1).gid,
+        "cancelled": begin(client, "order-18"),
+        "committed": client.submit([Branch("desk", {"op": "nothing"})], key="order-19").gid,
+    }
+    assert main(["tx", "abort", "--json", "--key", "order-17", "--key", "order-18", "--key", "order-19"]) == 3
+    printed = capsys.readouterr()
+    assert {group: found[0] for group, found in json.loads(printed.out).items() if found} == gids
+    (warning,) = printed.err.splitlines()
+    assert "'order-17' may still commit" in warning
 
 
 def test_a_key_whose_later_attempt_has_committed_cannot_be_aborted(client, tx):
     client.submit([Branch("desk", {"op": "conflict"})], key="order-17")
     assert client.submit([Branch("desk", {"op": "nothing"})], key="order-17/try-2").committed
-    assert "its commit was decided already" in tx("abort", "--key", "order-17", status=1)
+    assert "the cluster has already decided to commit it" in tx("abort", "--key", "order-17", status=1)
 
 
 def test_a_wrong_type_of_key_or_branches_is_named(client):

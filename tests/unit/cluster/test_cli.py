@@ -416,7 +416,7 @@ def tx(fake: tuple[FakeNode, str], capsys: pytest.CaptureFixture[str]) -> Tx:
         ((202, TXN), ["--wait", "ended"], 3, "still committing"),
         ((422, {"title": "Invalid", "detail": "participant 'a' is not registered"}), [], 1, "'a' is not registered"),
         ((500, "oops"), [], 1, "status 500"),
-        ((500, {"code": "internal", "detail": "It may have been done"}), [], 3, "may have been done"),
+        ((500, {"code": "internal", "detail": "The request may have taken effect"}), [], 3, "may have been done"),
     ],
 )
 async def test_submit_reports_each_answer_with_its_exit_status(
@@ -570,8 +570,8 @@ async def test_a_cancelled_saga_says_what_happens_to_it(fake: tuple[FakeNode, st
     fake[0].answers = [(202, SAGA | {"closing": "requested by a client"})]
     status, stdout, stderr = await tx("abort", "c-1-1")
     assert status == 3
-    assert "to be compensated, unless its pivot is done: requested by a client" in stdout
-    assert "its pivot may be done, and its participant is being asked" in stderr
+    assert "will be compensated unless its pivot is done: requested by a client" in stdout
+    assert "the cluster is asking the participant whether the pivot is done" in stderr
 
 
 async def test_a_step_is_completed(fake: tuple[FakeNode, str], tx: Tx) -> None:
@@ -731,7 +731,7 @@ async def test_abort_all_asks_for_confirmation(
     words = ("abort", "--all", "--since", "1h")
     fake[0].answers = [(200, {"transactions": rows, "next": None})]
     monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
-    why = "there is no terminal to confirm on: pass --yes"
+    why = "there is no terminal to ask for confirmation: pass --yes"
     assert await tx(*words) == (1, "", f"outlast: nothing was cancelled, because {why}. {found}\n")
     for said in ("", "\n", "n\n"):
         monkeypatch.setattr("sys.stdin", Terminal(said))
@@ -770,7 +770,7 @@ async def test_aborting_many_reports_each_result(
     )
     fake[0].answers = [aborted, (200, TXN)]
     status, stdout, _ = await tx("abort", *gids[:2], "--json")
-    rest = {end: [] for end in ("refused", "closing", "unanswered")}
+    rest = {end: [] for end in ("refused", "closing", "retryable", "unanswered")}
     assert (status, json.loads(stdout)) == (1, {"cancelled": ["c-1-0"], "committed": ["c-1-1"], **rest})
 
 
@@ -861,7 +861,7 @@ async def test_an_earlier_response_is_reported_when_the_last_attempt_times_out(m
 
     monkeypatch.setattr(Caller, "once", once)
     async with Caller(["http://127.0.0.1:9"]) as caller:
-        with pytest.raises(Unreachable, match="did not answer; before that a node said: no node leads"):
+        with pytest.raises(Unreachable, match="did not answer; a node had responded earlier: no node leads"):
             await caller.anywhere("GET", "/x", within_s=5)
 
 
@@ -893,7 +893,8 @@ async def test_a_submission_to_an_overloaded_cluster_reports_the_overload(fake: 
     status, stdout, stderr = await tx("submit", "--branch", "a={}")
     assert (status, stdout) == (1, "")
     assert (
-        stderr == "outlast: gave up, as the cluster is overloaded: participant a is slow; no transaction was started\n"
+        stderr
+        == "outlast: gave up because the cluster is overloaded: participant a is slow; no transaction was started\n"
     )
 
 
