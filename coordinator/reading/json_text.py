@@ -340,7 +340,7 @@ def _plain(value: Any, convert: Callable[[Any], Any]) -> Any:
             for name, each in value.items()
         }
         if len(plain) != len(value):
-            raise Malformed('two keys of a dictionary are the same in JSON, such as 1 and "1"')
+            raise Malformed('two keys of a dictionary are the same in JSON, for example 1 and "1"')
         return plain
     if kind is list:
         return [each if type(each) in _AS_THEY_ARE else _plain(each, convert) for each in value]
@@ -378,7 +378,10 @@ def _name(name: object, convert: Callable[[Any], Any]) -> str:
 def _refuse(value: object) -> NoReturn:
     kind = type(value)
     if kind.__module__ == "numpy":
-        raise TypeError(f"numpy.{kind.__name__} is not JSON (convert it with .tolist())")
+        # `tolist` would turn a time with nanoseconds into an integer.
+        is_time = getattr(getattr(value, "dtype", None), "kind", None) in ("M", "m")
+        remedy = ".astype(str).tolist()" if is_time else ".tolist()"
+        raise TypeError(f"numpy.{kind.__name__} is not JSON (convert it with {remedy})")
     raise TypeError(f"{kind.__name__} is not JSON")
 
 

@@ -7,7 +7,7 @@ wants that of a factor, so it is an error. Elsewhere, a program may rely on the 
 
 import logging
 import re
-from collections.abc import Iterable, Mapping, Sequence, Sized
+from collections.abc import Iterable, Mapping, Sequence
 from decimal import Decimal
 from functools import lru_cache
 from numbers import Real
@@ -42,8 +42,7 @@ async def check_fractions(connection: Any, query: str, rows: Sequence[Any], *, s
     numbers = {
         number
         for row in rows
-        if isinstance(row, list | tuple) or _is_row(row)
-        for number, value in enumerate(row, 1)
+        for number, value in enumerate(row if isinstance(row, list | tuple) else _values(row), 1)
         if type(value) not in _NEVER_FRACTIONS and _is_fraction(value)
     }
     if not numbers:
@@ -65,9 +64,11 @@ async def check_fractions(connection: Any, query: str, rows: Sequence[Any], *, s
     return current != cached
 
 
-def _is_row(row: object) -> bool:
-    """Whether asyncpg takes this as a row of parameters, as it does its own records and NumPy's arrays."""
-    return isinstance(row, Sized) and not isinstance(row, Mapping)
+def _values(row: Any) -> list[Any]:
+    """Reads a row such as a record or a NumPy array by index, as asyncpg does. A malformed row has no values."""
+    if isinstance(row, Mapping) or not (hasattr(row, "__len__") and hasattr(row, "__getitem__")):
+        return []
+    return [row[index] for index in range(len(row))]
 
 
 def _is_fraction(value: Any) -> bool:

@@ -7,7 +7,7 @@ Without one, the value stays a BLOB, since the program's existing rows may hold 
 
 import sqlite3
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ..calls.running import call_of
@@ -20,29 +20,26 @@ def adapt_numpy_values(branch: object, parameters: Any) -> Any:
         return parameters
     try:
         kinds = (numpy.number, numpy.bool_, numpy.datetime64)
-        rows = (list, tuple, numpy.ndarray, numpy.void)
+        rows = (Sequence, numpy.ndarray, numpy.void)
     except AttributeError:  # another thread is still importing it, so there are no such values yet
         return parameters
 
     def is_blob(value: object) -> bool:
         return isinstance(value, kinds) and not isinstance(value, float)  # float64 is a subclass of float
 
-    def adapted(value: object) -> object:
-        if not is_blob(value):
-            return value
-        converted = sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
-        if is_blob(converted) and (call := call_of(branch)) is not None:
-            call.alarm(
-                f"passed a numpy.{type(value).__name__} as a parameter, which SQLite treats as a BLOB. "
-                "Convert it with .item(), or register an adapter with sqlite3.register_adapter()",
-                is_loss=True,
-                with_stack=True,
-            )
-        return converted
-
-    if isinstance(parameters, Mapping):
-        if any(map(is_blob, parameters.values())):
-            return {name: adapted(value) for name, value in parameters.items()}
-    elif isinstance(parameters, rows) and any(map(is_blob, parameters)):
-        return [adapted(value) for value in parameters]
-    return parameters
+    is_named = isinstance(parameters, Mapping)
+    if not (is_named or isinstance(parameters, rows)):
+        return parameters  # left for the driver to reject
+    values = parameters.values() if is_named else parameters
+    if not any(map(is_blob, values)):
+        return parameters
+    values = [sqlite3.adapt(value, sqlite3.PrepareProtocol, value) if is_blob(value) else value for value in values]
+    blob = next(filter(is_blob, values), None)
+    if blob is not None and (call := call_of(branch)) is not None:
+        call.alarm(
+            f"passed a numpy.{type(blob).__name__} as a parameter, which SQLite treats as a BLOB. Convert it to a "
+            "Python value, for example with int() or str(), or register an adapter with sqlite3.register_adapter()",
+            is_loss=True,
+            with_stack=True,
+        )
+    return dict(zip(parameters, values, strict=True)) if is_named else values
