@@ -230,7 +230,7 @@ class Caller:
         try_s: the timeout of one attempt.
         """
         deadline_s = time.monotonic() + within_s
-        last: ApiResponse | Unreachable = Unreachable("no node to ask")
+        last: ApiResponse | Unreachable = Unreachable("no node is configured")
         tries = refusals = 0
         perhaps_heard = perhaps_done = False
         changes = method not in ("GET", "HEAD")
@@ -255,7 +255,7 @@ class Caller:
                 if last.status not in (429, 503):
                     return _conclusive(last, perhaps_done=perhaps_done)
                 perhaps_done |= changes and may_have_been_done(last.status, last.code)
-                said = f"; before that a node said: {last.trouble}"
+                said = f"; a node had responded earlier: {last.trouble}"
                 if last.status == 429:
                     refusals += 1
                     pause_s = jittered_s(_RNG, last.retry_after_s or 0.0, refusals)

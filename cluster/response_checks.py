@@ -190,7 +190,7 @@ def checked(answer: ApiResponse, shape: Shape, what: str) -> dict[str, Any]:
     if answer.status not in (200, 202):
         raise Refusal(answer)
     if not fits(answer.body, shape):
-        raise NotANode(f"the server is not a node: its response is not {what}")
+        raise NotANode(f"the server is not an Outlast node: its response is not {what}")
     found: dict[str, Any] = answer.body
     return found
 
@@ -254,9 +254,9 @@ def reconciliation(answer: ApiResponse) -> dict[str, Any]:
     """Return the progress of the reconciliation after a restore. Raises the same errors as `checked`."""
     found = checked(answer, RECONCILIATION, "the progress of the reconciliation")
     if not all(printable(name) and _count(count) for name, count in found["settled"].items()):
-        raise NotANode("the server is not a node: a count of settled transactions is not a number")
+        raise NotANode("the server is not an Outlast node: a count of settled transactions is not a number")
     if found["open"]:
         checked(answer, OPEN_RECONCILIATION, "the progress of the reconciliation")
         if not all(printable(name) and fits(view, _VIEW) for name, view in found["participants"].items()):
-            raise NotANode("the server is not a node: its report on the participants is malformed")
+            raise NotANode("the server is not an Outlast node: its report on the participants is malformed")
     return found

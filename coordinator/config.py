@@ -333,7 +333,7 @@ class NodeConfig:
                 values[name] = lines[0]
                 read_from[name] = _path(values.pop(f"{name}_file"), f"{name}_file", base)
         if "node" not in values:
-            raise ConfigError(f"the file does not say which node this is: add node = ..., or set {NODE_VARIABLE}")
+            raise ConfigError(f"the file does not specify this node's ID: add node = ..., or set {NODE_VARIABLE}")
         config: NodeConfig = _build(NodeConfig, values, "the file")
         return replace(config, older_tokens=tuple(older), participant_token_file=read_from.get("participant_token"))
 
@@ -419,6 +419,8 @@ def _build(kind: type, values: object, where: str) -> Any:
         if name not in known:
             if section := _SECTION_OF.get(name):
                 raise ConfigError(f"{where} has no setting {name!r}; it belongs in the section [{section}]")
+            if any(name == item.name and name not in _NO_SETTINGS for item in fields(NodeConfig)):
+                raise ConfigError(f"{where} has no setting {name!r}; move it above the first section of the file")
             files = [f"{each}_file" for each in _IN_FILES if each in known]
             raise ConfigError(f"{where} has no setting {name!r}; valid settings are {', '.join([*known, *files])}")
         wanted = known[name].type

@@ -102,7 +102,9 @@ class Connections:
         if origin is None:
             origin = self._origins[url] = self._origin(url)
         if token is not None and not origin.is_private:
-            raise NotConnected("no connection: a token is sent beyond loopback only over TLS; register an https URL")
+            raise NotConnected(
+                "no connection: a token can be sent to a non-loopback address only over TLS; register an https URL"
+            )
         request = origin.request(path, content_type, token, body, traceparent, tracestate)
         failure: type[PostFailed] = NotConnected
         while True:

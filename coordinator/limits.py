@@ -81,7 +81,7 @@ class Limits:
         require(self.default_timeout_s <= self.max_timeout_s, "limits.default_timeout_s exceeds max_timeout_s")
         require(
             self.retention_s >= 900,
-            "limits.retention_s must be at least 900: idempotency keys must stay valid that long",
+            "limits.retention_s must be at least 900: idempotency keys must stay valid for at least 15 minutes",
         )
         require(self.max_payload_bytes <= self.max_body_bytes, "limits.max_payload_bytes exceeds max_body_bytes")
         require(self.max_body_bytes <= self.max_command_bytes, "limits.max_body_bytes exceeds max_command_bytes")

@@ -103,7 +103,7 @@ class OnDjango(SyncEnlisted):
         connection = self._source
         if connection.in_atomic_block or not connection.get_autocommit():
             raise ValueError(
-                f"Django's connection {connection.alias!r} is in a transaction already. Leave `atomic` before you "
+                f"Django's connection {connection.alias!r} is already in a transaction. Leave `atomic` before you "
                 "enlist it; if ATOMIC_REQUESTS is set, decorate the view with @transaction.non_atomic_requests; in "
                 "tests, use TransactionTestCase"
             )

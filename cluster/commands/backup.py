@@ -56,7 +56,7 @@ def backup(arguments: argparse.Namespace) -> int:
 
 async def _backup(arguments: argparse.Namespace, caller: Caller) -> int:
     file: Path = arguments.file
-    last: ApiResponse | Unreachable = Unreachable("no node to ask")
+    last: ApiResponse | Unreachable = Unreachable("no node is configured")
     for url in caller.urls:
         try:
             found = await _fetch(caller, url, file)
@@ -240,7 +240,7 @@ async def upload_backup(
     """
     deadline_s = time.monotonic() + within_s
     while True:
-        last: ApiResponse | NotConnected = NotConnected("no node to ask")
+        last: ApiResponse | NotConnected = NotConnected("no node is configured")
         for url in caller.urls:
             try:
                 last = await caller.upload(

@@ -130,7 +130,7 @@ def _target(arguments: argparse.Namespace) -> "Target":
 def _confirmed(url: str, *, yes: bool) -> bool:
     print(
         f"The check does real work at {url}: it runs the payload about 300 times, and commits some of\n"
-        "those runs for good. Use a participant with test data, never one in production.",
+        "those runs permanently. Use a participant with test data, never one in production.",
         file=sys.stderr,
     )
     if yes:

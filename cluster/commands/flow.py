@@ -21,7 +21,7 @@ def flow_arguments(command: argparse.ArgumentParser) -> None:
     """Adds the arguments of `outlast flow`."""
     command.set_defaults(run=with_nodes, work=flow, only_shows=True)
     show_examples(command, "outlast flow 1700")
-    command.add_argument("key", type=a_key, help="the events' key, such as an order number")
+    command.add_argument("key", type=a_key, help="the key of the events, such as an order number")
     add_nodes(command)
 
 
@@ -38,7 +38,7 @@ async def flow(arguments: argparse.Namespace, caller: Caller) -> int:
         f"{each['participant']} did not report its events: {each['trouble']}" for each in found["unanswered"]
     )
     if not found["events"]:
-        return complain(silent or f"no event about {arguments.key} is retained", UNKNOWN if silent else FAILED)
+        return complain(silent or f"no event with the key {arguments.key} is retained", UNKNOWN if silent else FAILED)
     return complain(f"some events may be missing: {silent}", OK) if silent else OK
 
 

@@ -81,7 +81,7 @@ def _refused(arguments: argparse.Namespace, answer: ApiResponse, advice: str = "
     if arguments.json:
         print_json(answer.body)
     if answer.status == 429:
-        return complain(f"gave up, as the cluster is overloaded: {answer.trouble}", FAILED)
+        return complain(f"gave up because the cluster is overloaded: {answer.trouble}", FAILED)
     # After these errors the request may or may not have taken effect. Only a retry with the same key can tell.
     is_unknown = answer.status == 503 or answer.code == "internal"
     return complain(f"{answer.trouble}{advice}", UNKNOWN if is_unknown else FAILED)

@@ -97,7 +97,7 @@ class Report:
         covered = self.passed | set(self.broken)
         partly = covered & {rule for rules in self.unchecked.values() for rule in rules}
         in_part = f", {len(partly)} of them only in part" if partly else ""
-        yield f"Played {self.cases} cases, which cover {len(covered)} of {len(Rule)} rules{in_part}."
+        yield f"Ran {self.cases} cases, which cover {len(covered)} of {len(Rule)} rules{in_part}."
         yield verdict + unfinished
 
 

@@ -116,7 +116,7 @@ def atomic(*aliases: str, **options: Any) -> Iterator[SyncTransaction]:
     for alias in configs:
         if connections[alias].vendor == "sqlite":
             raise ImproperlyConfigured(
-                f"the database {alias!r} uses SQLite, which cannot prepare a transaction of Django's. Move the work to "
+                f"the database {alias!r} uses SQLite, which cannot prepare a Django transaction. Move the work to "
                 "operations and pass their calls to client.submit(), or use PostgreSQL, MariaDB or MySQL"
             )
     options.setdefault("participants", list(dict.fromkeys(config.service.name for config in configs.values())))

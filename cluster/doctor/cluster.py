@@ -115,7 +115,7 @@ async def look(caller: Caller) -> ClusterFacts:
                 node.says = answer.body
                 fresh += [str(row["url"]).rstrip("/") for row in answer.body["nodes"]]
             else:
-                node.trouble = answer.trouble if answer.status != 200 else "the server is not a node"
+                node.trouble = answer.trouble if answer.status != 200 else "the server is not an Outlast node"
         facts.nodes.append(node)
     try:
         facts.participants = (await _get(caller, facts, "/v1/participants", PARTICIPANTS))["participants"]
@@ -555,7 +555,7 @@ def restart(facts: ClusterFacts) -> Restart:
             return Restart(helps=True, why=why)
         return Restart(helps=False, why="there is no leader although all nodes answer: they cannot reach each other")
     if facts.unfinished is None:
-        return Restart(helps=False, why=f"there is a leader, but it did not answer further requests: {facts.trouble}")
+        return Restart(helps=False, why=f"there is a leader, but it did not list its transactions: {facts.trouble}")
     if not facts.unfinished:
         return Restart(helps=False, why="nothing is in flight")
     decided = [txn for txn in facts.unfinished if txn["decision"] is not None]

@@ -328,7 +328,7 @@ def _holds(facts: MariaDbFacts, holder: Transaction) -> str:
     wanted = sorted({what for transaction, what in facts.locks if transaction == holder.id})
     held = f"locks on {holder.rows} row{'' if holder.rows == 1 else 's'}"
     if facts.locks_hidden:
-        return f"{held} (to see who waits for them, GRANT SELECT ON performance_schema.* to this user)"
+        return f"{held} (to see which sessions wait for them, GRANT SELECT ON performance_schema.* to this user)"
     return held + (f", and other transactions wait for {', '.join(wanted)}" if wanted else "")
 
 
@@ -432,7 +432,7 @@ def _settings(facts: MariaDbFacts) -> Iterable[Finding]:
         yield about(
             Severity.WARNING,
             "torn_pages",
-            "innodb_doublewrite is OFF: safe only on a file system that never tears a page",
+            "innodb_doublewrite is OFF: safe only on a file system that prevents torn pages",
             "set innodb_doublewrite = ON in the server's option file, or your provider's settings, and restart it",
         )
     if shown.get("read_only", "OFF") != "OFF" and facts.prepared:

@@ -40,7 +40,7 @@ def higher_epoch(facts: ParticipantFacts, epoch: int | None) -> Iterator[Finding
             code="epoch_ahead",
             where=f"participant {facts.name}",
             what=(
-                f"it has heard from epoch {facts.epoch} of a cluster with this name, but this cluster is at epoch "
+                f"it has seen epoch {facts.epoch} of a cluster with this name, but this cluster is at epoch "
                 f"{epoch}, so the participant rejects new work"
             ),
             todo=(

@@ -321,7 +321,7 @@ def _settings(facts: PostgresFacts) -> Iterable[Finding]:
         yield about(
             Severity.WARNING,
             "torn_pages",
-            "full_page_writes is off: safe only on a file system that never tears a page",
+            "full_page_writes is off: safe only on a file system that prevents torn pages",
             f"ALTER SYSTEM SET full_page_writes = on; {reload}",
         )
     if shown["synchronous_commit"] == "off":

@@ -267,7 +267,7 @@ class Process:
             return False
         except asyncio.CancelledError:
             identity.signal(signal.SIGKILL)
-            self._wait_for(lambda: not self.alive, "was sent SIGKILL and is still there")
+            self._wait_for(lambda: not self.alive, "was sent SIGKILL, but is still running")
             raise
         return True
 
@@ -276,7 +276,7 @@ class Process:
         identity = self.identity
         if identity is None or not identity.signal(signal.SIGSTOP):
             return False
-        self._wait_for(lambda: identity.paused or not identity.alive, "was sent SIGSTOP and still runs")
+        self._wait_for(lambda: identity.paused or not identity.alive, "was sent SIGSTOP, but is still running")
         return identity.alive
 
     def resume(self) -> bool:
@@ -289,7 +289,7 @@ class Process:
         deadline_s = time.monotonic() + within_s
         while self.alive:
             if time.monotonic() > deadline_s:
-                raise TimeoutError(f"{self.name} (pid {self.pid}) is still there after {within_s:g} s")
+                raise TimeoutError(f"{self.name} (pid {self.pid}) is still running after {within_s:g} s")
             await asyncio.sleep(POLL_S)
 
     def _wait_for(self, holds: Callable[[], bool], otherwise: str) -> None:

@@ -112,7 +112,7 @@ class SoloWriter:
         while draft.copied < end:
             part = os.pread(self._handle, min(end - draft.copied, _COPY_BYTES), draft.copied - self._shift)
             if not part:
-                raise OSError(errno.EIO, f"{self._disk.where(LOG_OF_ONE)} was cut short while this node wrote to it")
+                raise OSError(errno.EIO, f"{self._disk.where(LOG_OF_ONE)} was truncated while this node wrote to it")
             check_room(self._disk, len(part))
             draft.file.write(draft.copied - draft.shift, part)
             draft.copied += len(part)

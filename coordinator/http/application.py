@@ -217,5 +217,5 @@ class Call:
         if isinstance(error, OutlastError):
             return refusal(error)
         _log.error("%s %s failed", self._head.method, self._head.url.path[:200], exc_info=error)
-        detail = "unhandled exception in the node; see its log for details. It may have been done"
+        detail = "unhandled exception in the node; see its log for details. The request may have taken effect"
         return problem(500, "Internal error", detail, code="internal")

@@ -63,7 +63,7 @@ def authenticate(head: Head, credentials: Credentials) -> Caller:
     if _is_among(given, tokens):
         return _with_cluster_token(head, credentials)
     if callers is None:
-        raise WrongToken("the token is not the configured one")
+        raise WrongToken("the token does not match the configured token")
     # The timing of this look-up reveals only something about a hash, which does not help to guess a token.
     caller = callers.by_hash.get(token_hash(given))
     if caller is None:
@@ -101,7 +101,7 @@ def _named(name: str, callers: Callers, token: str) -> Caller:
     """The caller that a certificate names."""
     caller = callers.by_name.get(name)
     if caller is None:
-        raise WrongToken(f"the certificate is for {name[:100]!r}, who is not in callers_file")
+        raise WrongToken(f"the certificate is for {name[:100]!r}, which is not listed in callers_file")
     scheme = "Bearer" if caller.participants is None else _NODE_SCHEME
     return replace(caller, credentials=(("Authorization", f"{scheme} {token}"), (FOR, name)))
 

@@ -123,7 +123,7 @@ class Forwarder:
                 return answer
             if upload:
                 raise OutcomeUnknown(
-                    "the connection to the leader broke before it responded; it may have been done"
+                    "the connection to the leader broke before it responded; the request may have taken effect"
                 ) from error
             raise NoLeader("the connection to the leader broke; retry the request") from error
 

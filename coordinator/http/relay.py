@@ -183,7 +183,7 @@ class Relay:
                         raise OutcomeUnknown(
                             "a former leader received this request and did not respond, "
                             f"and {leader} refused the retry with status "
-                            f"{answer.status}; it may have been done. {advice}"
+                            f"{answer.status}; the request may have taken effect. {advice}"
                         )
                     return answer
             left_s = deadline_s - self._clock.monotonic_s()
@@ -191,7 +191,7 @@ class Relay:
                 if perhaps_done and request.method != "GET":
                     raise OutcomeUnknown(
                         "a former leader received this request and did not respond, "
-                        "and there is no leader now; it may have been done. "
+                        "and there is no leader now; the request may have taken effect. "
                         f"{advice}"
                     )
                 raise self._no_leader() if isinstance(failed, NotLeader) else failed

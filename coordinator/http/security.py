@@ -62,8 +62,8 @@ def check_origin(head: Head, cluster_origins: ClusterOrigins) -> None:
     # A page cannot set this header. Browsers send it only over https and to loopback.
     if head.headers.get("Sec-Fetch-Site") != "same-origin":
         raise Forbidden(
-            "pages of other sites may not use this node. If this is the node's own web UI behind a reverse proxy, "
-            "make the proxy pass on the Host header with its port, or set public_url"
+            "cross-origin requests are not allowed. If this is the node's own web UI behind a reverse proxy, "
+            "make the proxy forward the Host header with its port, or set public_url"
         )
 
 

@@ -56,7 +56,7 @@ class ClusterLevel:
             if known is None or known < level
         ]
         raise NotBeforeUpgrade(
-            f"{what} need level {level}, and this cluster works at level {self._ledger.level}: "
+            f"{what} need level {level}, and this cluster is at level {self._ledger.level}: "
             + (", ".join(behind) or "the level is about to rise")
             + "; nothing was done. Retry when every node runs the newer version, and none is held back by "
             "compatibility.highest_level"

@@ -462,7 +462,7 @@ class Driver:
                     self._housekeeper.tell_time()
                 case Resolved() if txn is not None:
                     _log.warning(
-                        "an operator resolved branch %s of %s by hand: %s; the decision is %s",
+                        "an operator resolved branch %s of %s manually: %s; the decision is %s",
                         entry.branch,
                         entry.gid,
                         entry.outcome,

@@ -331,7 +331,7 @@ class GroupCommit:
                 wanted,
                 NotLeader("the log did not accept the entry; nothing was done")
                 if definite
-                else OutcomeUnknown("the log did not confirm the entry in time; the request may have been carried out"),
+                else OutcomeUnknown("the log did not confirm the entry in time; the request may have taken effect"),
             )
         if present:
             self._on_unanswered(left, definite)

@@ -187,7 +187,7 @@ class Housekeeper:
         if behind != self._behind:
             for node, known in behind.items():
                 _log.warning(
-                    "%s announces level %d, but this cluster works at level %d, which cannot be lowered: upgrade the "
+                    "%s announces level %d, but this cluster is at level %d, which cannot be lowered: upgrade the "
                     "node, or raise its compatibility.highest_level (`outlast help OPERATIONS`)",
                     node,
                     known,

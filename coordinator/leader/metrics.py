@@ -49,9 +49,13 @@ class Metrics:
         self._begun = counter(
             "outlast_transactions_adopted", "Undecided transactions that this node began or took over"
         )
-        self._decided = counter("outlast_transactions_decided", "Decisions applied while this node led", ["decision"])
+        self._decided = counter(
+            "outlast_transactions_decided", "Decisions applied while this node was the leader", ["decision"]
+        )
         self._by_protocol = counter(
-            "outlast_protocol_decisions", "Decisions applied while this node led, by protocol", ["protocol", "decision"]
+            "outlast_protocol_decisions",
+            "Decisions applied while this node was the leader, by protocol",
+            ["protocol", "decision"],
         )
         self._decision_s = histogram(
             "outlast_decision_seconds", "Time from a transaction's start to its decision", buckets=_LATENCY_S

@@ -18,7 +18,8 @@ def is_enlisted(txn: Transaction, name: str, participant: str) -> bool:
     holder = name if name in txn.named else enlisted.get(name, participant)
     if holder != participant:
         raise Conflict(
-            f"branch {name} of {txn.gid} belongs to {holder}; {participant} was not enlisted, give it another `branch`",
+            f"branch {name} of {txn.gid} belongs to {holder}; {participant} was not enlisted. "
+            "Give it a different name in `branch`",
             code="branch_taken",
         )
     if name in enlisted:
@@ -38,7 +39,7 @@ def is_resolved(txn: Transaction, name: str, outcome: Decision, tally: Tally) ->
     nothing = "; nothing was done"
     if branch.resolved is not None:
         raise Conflict(
-            f"branch {name} of {txn.gid} has been resolved already: {branch.resolved}{nothing}", code="already_resolved"
+            f"branch {name} of {txn.gid} has already been resolved: {branch.resolved}{nothing}", code="already_resolved"
         )
     is_asked = txn.closing is not None and branch.kind is StepKind.PIVOT
     if txn.decision is None and not is_asked:
@@ -74,7 +75,9 @@ def require_no_batch_given_up(txn: Transaction, name: str, outcome: Decision) ->
 def require_whole(txn: Transaction) -> None:
     """Raise `Gone` if only the transaction's outcome is retained."""
     if txn.is_outline:
-        raise Gone(f"{txn.gid} is {txn.state}; its branches are no longer retained, because its retention time is over")
+        raise Gone(
+            f"{txn.gid} is {txn.state}; its branches are no longer retained, because its retention period has ended"
+        )
 
 
 def _branch(txn: Transaction, name: str) -> Branch:

@@ -221,7 +221,7 @@ class Requests:
         if applied.verdict is Verdict.UNKNOWN_PARTICIPANT:
             raise unknown_participant(str(applied.detail))
         # Fenced: another leader's epoch began before this entry was applied.
-        raise NotLeader(f"the transaction was not begun: {applied.verdict.value}")
+        raise NotLeader(f"the transaction was not started: {applied.verdict.value}")
 
     def _require_free_covers(self, new: NewTransaction) -> None:
         """Refuse early, without a log entry, what the ledger would reject."""
@@ -443,7 +443,8 @@ class Requests:
         if type(answer) is Done:
             # The step can no longer be refused, because a refused step is not compensated.
             raise NotKnownYet(
-                f"the participant has just reported that {name} of {gid} is done; nothing was done, check again"
+                f"the participant has just reported that {name} of {gid} is done; nothing was done, "
+                "so check its state again"
             )
         if refused is None:
             entry = lean(Progressed(gid=gid, votes=(BranchVote(branch=name, vote=VoteKind.DONE, result=result),)))
@@ -608,7 +609,7 @@ class Requests:
         if applied.verdict is not Verdict.APPLIED:
             raise NotLeader(f"{name} was not registered: {applied.verdict.value}")
         if applied.detail is not None:
-            _log.warning("participant %s is now at %s, and was at %s", name, url, applied.detail)
+            _log.warning("participant %s has moved to %s from %s", name, url, applied.detail)
         topics = all_topics(self._ledger.participants.get(name), topics)
         return Participant(name=name, url=url, batch=batch, topics=topics), applied.detail
 
@@ -643,8 +644,8 @@ class Requests:
         self._level.require(level, f"backups of level {level}")
         if not self._ledger.is_fresh:
             raise NotEmpty(
-                "this cluster has had transactions, which a restore never overwrites; nothing was done. Restore into "
-                "a new cluster of the same name (`outlast help BACKUP`)"
+                "this cluster already contains transactions, which a restore never overwrites; nothing was done. "
+                "Restore into a new cluster of the same name (`outlast help BACKUP`)"
             )
 
     async def log(self, entry: RestoreEntry | Enlisted, size: int) -> Applied:

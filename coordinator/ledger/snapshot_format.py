@@ -235,7 +235,7 @@ def renamed(stored: str, configured: str) -> str:
 
 def works_at(level: int, understands: int) -> str:
     """The error message of a node that stops because it does not support the cluster's level."""
-    return needs_newer(f"this cluster works at level {level}", understands)
+    return needs_newer(f"this cluster is at level {level}", understands)
 
 
 def needs_newer(what: str, understands: int) -> str:

@@ -156,11 +156,11 @@ def speaks_no_tls(error: BaseException) -> bool:
 def why_unanswered(error: BaseException) -> str:
     """Describe a connection error for the user."""
     if speaks_no_tls(error):
-        return "the server speaks plain http, so its URL must begin with http://"
+        return "the server uses plain HTTP, so its URL must begin with http://"
     cause = getattr(error, "certificate_error", getattr(error, "os_error", error))
     if isinstance(cause, ssl.SSLCertVerificationError):
         issuer = "; specify the file of the CA that issued it" if cause.verify_code in _UNKNOWN_ISSUER else ""
-        return f"its certificate is refused: {cause.verify_message}{issuer}"
+        return f"its certificate was rejected: {cause.verify_message}{issuer}"
     number = cause.errno if isinstance(cause, OSError) and not isinstance(cause, ssl.SSLError) else None
     if number is not None and number in errorcode:
         return os.strerror(number).lower()  # the exception's own message would repeat the address

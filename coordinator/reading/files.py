@@ -32,7 +32,7 @@ def path_of(text: str, base: Path = Path()) -> Path:
     An existing file with the literal name takes precedence, because older versions did not expand `~`.
     """
     if not text:
-        raise Unusable("a path is empty; is it a variable that is not set?")
+        raise Unusable("a path is empty; did it come from an unset variable?")
     literal = base / text
     if text[0] not in "~$" or os.path.lexists(literal):
         return literal

@@ -315,7 +315,7 @@ class Inquiry:
             if epoch is not None and epoch > self._ledger.epoch:
                 view.newer_epoch = epoch
                 view.trouble = (
-                    f"it has heard from epoch {epoch}, but this cluster is at epoch {self._ledger.epoch}; restore "
+                    f"it has seen epoch {epoch}, but this cluster is at epoch {self._ledger.epoch}; restore "
                     f'again with --above-epoch {epoch} ("Repeated restores" in `outlast help BACKUP`)'
                 )
         return view
@@ -398,7 +398,7 @@ class Inquiry:
             if epoch > self._ledger.epoch:
                 self._alarmed.add(name)
                 _log.error(
-                    "ALARM: %s has heard from epoch %d of this cluster, which is at epoch %d: either the lost "
+                    "ALARM: %s has seen epoch %d of this cluster, which is at epoch %d: either the lost "
                     "cluster is still running, or it had reached a higher epoch than assumed. %s refuses to prepare; "
                     "restore again with --above-epoch %d",
                     name,

@@ -116,7 +116,7 @@ class ParticipantQueries:
             if row.gid in ours and (level := level_of_name(row.branch)) > self._ledger.level:
                 raise NoAnswer(
                     f"it holds the branch {row.branch!r} of {row.gid}, and such names need level {level}, but this "
-                    f"cluster works at level {self._ledger.level} until every node runs the newer version"
+                    f"cluster is at level {self._ledger.level} until every node runs the newer version"
                 )
         if max(ours.values(), default=0) > max(_BRANCHES_MAX, self._config.limits.max_branches):
             raise NoAnswer("GET /branches was answered with more branches than a transaction of this cluster can have")
@@ -144,7 +144,7 @@ class ParticipantQueries:
         try:
             parts = urlsplit(url)
             if token is not None and parts.scheme != "https" and not is_loopback(parts.hostname or ""):
-                raise NoAnswer("a token is sent beyond loopback only over TLS; register an https URL")
+                raise NoAnswer("a token can be sent to a non-loopback address only over TLS; register an https URL")
             async with (
                 self._gate,
                 asyncio.timeout(within_s),

@@ -106,7 +106,9 @@ def decide_unknown(
         return _found(gid, Decision.ABORT, "a participant has aborted it", owed, ("prepared", "aborted"))
     if waiting := _unheard(told, without):
         return Wait(names=waiting)
-    return _found(gid, Decision.ABORT, "its decision was lost, and nobody has committed it", found, ("prepared",))
+    return _found(
+        gid, Decision.ABORT, "its decision was lost, and no participant has committed it", found, ("prepared",)
+    )
 
 
 def _unheard(told: Mapping[str, ParticipantRecords | None], without: AbstractSet[str]) -> tuple[str, ...]:
@@ -223,7 +225,7 @@ def decide_copied(
     if waiting:
         return Wait(names=tuple(dict.fromkeys(waiting)))
     if unprepared:
-        return _aborted(txn, "not prepared everywhere when the cluster was restored")
+        return _aborted(txn, "some branches were not prepared when the cluster was restored")
     if ended:
         return Reconciled(gid=txn.gid, reason="it ended after the backup was taken, and its outcome is unknown")
     if excluded:

@@ -144,7 +144,7 @@ class NameCheck:
             if check.evidence is not None:
                 raise Conflict(f"{self._explain(name, check.evidence)}; nothing was done", code="cluster_name_reused")
         if any(check.is_suspect for check in checks.values()):
-            raise NotLeader("a participant may have heard from a newer leader; nothing was done")
+            raise NotLeader("a participant may have been contacted by a newer leader; nothing was done")
 
     def _not_passed(self, names: Iterable[str], epoch: int) -> dict[str, _Check]:
         found = {}
@@ -208,7 +208,7 @@ class NameCheck:
         """Describe what a response contains that this cluster has not sent, if anything. Raises `NoAnswer`."""
         ledger, epoch = self._ledger, whole(body.get("epoch")) or 0
         if ledger.is_fresh and epoch > 0:
-            return f"it has heard from epoch {epoch}, but this cluster has never had a transaction"
+            return f"it has seen epoch {epoch}, but this cluster has never had a transaction"
         if epoch > ledger.epoch:
             return None  # the participant rejects all work of this epoch, and `delivery.py` reports why
         ended, floor = body.get("ended"), body.get("floor")

@@ -243,5 +243,7 @@ class Connection(asyncio.Protocol):
         elif self._began and not unread:
             self._transport.close()
         else:
-            _log.debug("%s sent no request in time, or read no answer", self._transport.get_extra_info("peername"))
+            _log.debug(
+                "%s did not send a request, or read its response, in time", self._transport.get_extra_info("peername")
+            )
             self._transport.abort()

@@ -38,7 +38,7 @@ def add_server_arguments(parser: argparse.ArgumentParser) -> None:
         "--host",
         type=a_host,
         default="127.0.0.1",
-        help="the address to listen on; beyond loopback, TLS and a token are required",
+        help="the address to listen on; non-loopback addresses require TLS and a token",
     )
     parser.add_argument("--port", type=a_port, default=0, help="the port to listen on; 0 picks a free one")
     parser.add_argument(

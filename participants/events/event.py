@@ -90,7 +90,7 @@ def _key_text(key: object) -> str:
     elif isinstance(value, Key) and not isinstance(value, bool):
         text = json_of(value).decode().strip('"')
     else:
-        raise ValueError(  # noqa: TRY004  # callers catch ValueError for every invalid key
+        raise ValueError(  # callers catch ValueError for every invalid key
             f"an event's key must be a string, an integer, a UUID, a decimal or a date, not {key!r:.140}"
         )
     if not is_key(text):

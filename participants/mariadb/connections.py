@@ -97,7 +97,7 @@ class Connections:
     def _leave_other_servers(self, newest: Session) -> None:
         """Closes the connections that still lead to the old primary, once the address leads to a new one."""
         if stale := [each for each in self._sessions if each.host != newest.host and not each.closed]:
-            _log.warning("the DSN now leads to another server; closing %d connections to the previous one", len(stale))
+            _log.warning("the DSN now points to another server; closing %d connections to the previous one", len(stale))
             for each in stale:
                 each.close()
 

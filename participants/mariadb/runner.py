@@ -212,7 +212,9 @@ class Runner:
             raise Refuse("too_slow", retryable=True) from error
         except (Exception, SystemExit) as error:  # an operation may only fail its own branch
             if branch.failure is None and is_loss(error):  # a connection that the operation opened itself
-                _log.error("the work of branch %s of %s failed and may be retried", key.branch, key.gid, exc_info=error)
+                _log.error(
+                    "branch %s of %s failed with an error that can be retried", key.branch, key.gid, exc_info=error
+                )
             # The statement's original error is more informative than the exception that the operation turned it into.
             raise operation_failed(branch.failure or error, key) from error
         finally:

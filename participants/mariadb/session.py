@@ -232,5 +232,5 @@ class Session:
             async with asyncio.timeout(GRACE_S):
                 await self._connection.ensure_closed()
         except (OSError, TimeoutError, asyncmy.errors.MySQLError) as error:
-            _log.debug("a connection was gone before it was closed: %s", said(error))
+            _log.debug("a connection was already lost when it was closed: %s", said(error))
             self.close()

@@ -94,7 +94,7 @@ class Postgres:
         marker = marker_statement(gid, branch, schema=self._schema)
         pool = self._source if isinstance(self._source, asyncpg.Pool) else None
         if pool is None and self._source.is_in_transaction():
-            raise ValueError("the connection is in a transaction already; enlist an idle connection, or a pool")
+            raise ValueError("the connection is already in a transaction; enlist an idle connection, or a pool")
         connection = self._source if pool is None else await pool.acquire()
         transaction = connection.transaction(isolation=self._isolation)
         try:

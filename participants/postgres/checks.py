@@ -47,7 +47,7 @@ async def require_postgres(connection: Any) -> None:
     version = str(await connection.fetchval("SELECT version()"))
     if not version.startswith("PostgreSQL"):
         raise Misconfigured(
-            f"this is {version.partition(' (')[0]}, and PostgreSQL itself is needed: other servers implement "
+            f"this is {version.partition(' (')[0]}, but PostgreSQL is required: other servers implement "
             "prepared transactions differently, or not at all"
         )
 
@@ -94,7 +94,7 @@ async def check(connection: Any, settings: PreparedSettings, *, accept_unsafe: b
         _log.warning("%s", _FSYNC_OFF)
     if shown["full_page_writes"] == "off":
         _log.warning(
-            "full_page_writes is off, which is safe only on a file system that never tears a page; otherwise run "
+            "full_page_writes is off, which is safe only on a file system that prevents torn pages; otherwise run "
             "ALTER SYSTEM SET full_page_writes = on"
         )
     session = {

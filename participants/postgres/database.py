@@ -108,7 +108,7 @@ class PostgresDatabase(PreparedDatabase):
             statement = f"SELECT pid, pg_terminate_backend(pid, %s) {_AT_WORK}"
             for pid, gone in await connection.rows(statement, (END_WITHIN_MS, [name])):
                 _log.warning(
-                    "backend %d still worked on branch %s of %s, whose request was abandoned: %s",
+                    "backend %d was still working on branch %s of %s, whose request was abandoned: %s",
                     pid,
                     branch,
                     gid,

@@ -35,10 +35,7 @@ SURVEY_S: Final = 2.0
 
 ONLY_READS: Final = "this PostgreSQL server is read-only: it is a standby, or default_transaction_read_only is on"
 
-POOLER: Final = (
-    "the DSN leads to a pooler or proxy that hands out connections of its own, such as PgBouncer: connect to "
-    "PostgreSQL directly"
-)
+POOLER: Final = "the DSN points to a connection pooler or proxy, such as PgBouncer: connect to PostgreSQL directly"
 
 _NO_SUCH_SETTING: Final = "42704"
 _BAD_VALUE: Final = "22023"

@@ -49,7 +49,7 @@ _REASONS: Final[Mapping[str, tuple[str, bool]]] = {
     "53200": ("too_many_prepared", True),
     DUPLICATE_NAME: ("name_in_use", False),
     BUSY_OR_OFF: ("prepared_transactions_are_off: set max_prepared_transactions", False),
-    "25P02": ("failed_transaction: the operation went on after an error in its transaction", False),
+    "25P02": ("failed_transaction: the operation continued after an error in its transaction", False),
 }
 
 _VALUES: Final[Mapping[str, str]] = {

@@ -118,6 +118,6 @@ class Pool:
             try:
                 await connection.close(timeout=1.0)
             except (*LOST, asyncpg.PostgresError) as error:
-                _log.debug("a connection was gone before it was closed: %s", error)
+                _log.debug("a connection was already lost when it was closed: %s", error)
         for connection in self._lent:
             connection.terminate()

@@ -170,7 +170,7 @@ class Runner:
             return result
         except asyncpg.PostgresError as error:
             if _is_lost(connection, error):
-                _log.warning("the work of %s lost its connection: %s", about, said(error))
+                _log.warning("%s lost its database connection: %s", about, said(error))
                 connection.terminate()
                 raise Refuse("connection_lost", retryable=True) from error
             if isinstance(error, asyncpg.InvalidCachedStatementError):
@@ -185,9 +185,9 @@ class Runner:
                 await self._require_own(connection, session, about)
                 raise refusal_of(error, key) from error
             if not connection.is_closed():  # the operation has lost another connection, or has misused this one
-                _log.error("the work of %s failed, and may be tried again", about, exc_info=error)
+                _log.error("%s failed with an error that can be retried", about, exc_info=error)
             else:
-                _log.warning("the work of %s lost its connection: %s", about, said(error.__cause__ or error))
+                _log.warning("%s lost its database connection: %s", about, said(error.__cause__ or error))
             connection.terminate()
             raise Refuse("connection_lost", retryable=True) from error
         except KeyTaken:
@@ -223,7 +223,7 @@ class Runner:
         expect_open(connection)
         if tag != wanted:
             # In a failed transaction, PREPARE TRANSACTION and COMMIT succeed with the tag ROLLBACK.
-            raise Refuse("failed_transaction: the operation went on after an error in its transaction")
+            raise Refuse("failed_transaction: the operation continued after an error in its transaction")
 
     async def _require_own(self, connection: Any, session: str, about: str) -> None:
         """Raises `Refuse` if the operation has ended its branch's transaction, and so may have committed some work.

@@ -83,7 +83,7 @@ class SyncPostgres(SyncEnlisted):
 
     def _timeouts_ms(self) -> Any:
         if self._driver.info.transaction_status and not self._driver.closed:
-            raise ValueError(f"the connection is in a transaction already, {self._WHY_IN_TRANSACTION}")
+            raise ValueError(f"the connection is already in a transaction, {self._WHY_IN_TRANSACTION}")
         # A signal handler's exception can also interrupt the `finally` block. The rollback then repeats that block,
         # because a connection that went back to its pool in autocommit mode would ignore all later rollbacks.
         self._blocks.callback(self._restore_autocommit)

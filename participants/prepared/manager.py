@@ -345,7 +345,7 @@ class PreparedManager:
                 self._memory.remember(gid, key, step.branch)
                 if kind is Commit and type(step.answer) is Contradicted:
                     _log.error(
-                        "ALARM: branch %s of %s is to be committed, but it is %s; was it ended by hand, or lost in a "
+                        "ALARM: branch %s of %s is to be committed, but it is %s; was it ended manually, or lost in a "
                         "failover?",
                         message.branch,
                         message.gid,
@@ -475,7 +475,7 @@ class PreparedManager:
                 await self.tidy()
             except Unavailable as error:
                 if not failed:
-                    _log.warning("records cannot be pruned for now: %s", error)
+                    _log.warning("records cannot be pruned at the moment: %s", error)
                 failed = True
             except Exception:  # noqa: BLE001  # a bug must not end the pruning: it is logged and retried
                 _log.exception("unhandled exception: records were not pruned")

@@ -126,7 +126,7 @@ class StepDatabase:
         except Changed as error:
             raise KeyTaken from error
         except Locked as error:
-            reason = f"{LOCKED}: outlast_step: another connection is still at work on the step"
+            reason = f"{LOCKED}: outlast_step: another connection is still working on the step"
             raise Refuse(reason, retryable=True) from error
         if not changed:
             raise KeyTaken

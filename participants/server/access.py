@@ -30,7 +30,9 @@ def place_to_listen(host: str, settings: ServerSettings) -> str:
         (settings.caller_token, "a caller_token, so that only coordinators can call it"),
     ):
         if there is None:
-            raise SettingsError(f"to listen on {host!r}, beyond loopback, a participant needs {what}; or use 127.0.0.1")
+            raise SettingsError(
+                f"to listen on {host!r}, which is not a loopback address, a participant needs {what}; or use 127.0.0.1"
+            )
     return host
 
 

@@ -165,4 +165,4 @@ async def _ask(session: aiohttp.ClientSession, url: str) -> _Listing | str:
         case {"cluster": str(cluster), "ready": bool(ready), "nodes": list(rows)}:
             urls = [row.get("url") for row in rows if isinstance(row, dict)]
             return _Listing(url, cluster, tuple(each for each in urls if isinstance(each, str)), ready)
-    return "the server is not a node"
+    return "the server is not an Outlast node"

@@ -56,12 +56,11 @@ class MountedParticipant:
         self._socket = None if socket is None else Path(socket)
         if self._socket is not None and not callable(manager):
             raise SettingsError(
-                "with a socket, pass a function that makes the manager, because only one worker needs it"
+                "with a socket, pass a function that creates the manager, because only one worker needs it"
             )
         if self._settings.certificate is not None:
             raise SettingsError(
-                "certificate and key cannot be set for a mounted participant: TLS is up to the server of the "
-                "application"
+                "certificate and key cannot be set for a mounted participant: the application's server handles TLS"
             )
         self._handler: Callable[[], RequestHandler] | None = None
         self._lazy_start: LazyStart | None = LazyStart(self._life)
@@ -80,7 +79,7 @@ class MountedParticipant:
     async def _life(self) -> AsyncIterator[None]:
         if self._handler is not None:
             raise RuntimeError(
-                "this participant has been started already: use its lifespan only once in the application"
+                "this participant has already been started: use its lifespan only once in the application"
             )
         try:
             if self._socket is None:
@@ -113,7 +112,7 @@ class MountedParticipant:
             return self._manager()
         if self._was_opened:
             raise RuntimeError(
-                "a resource manager can be opened only once: pass MountedParticipant a function that makes one"
+                "a resource manager can be opened only once: pass MountedParticipant a function that creates one"
             )
         self._was_opened = True
         return self._manager

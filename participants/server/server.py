@@ -103,7 +103,9 @@ class Participant(ServedManager):
         return Clients(
             most=settings.connections_limit,
             full=full,
-            refusal=Problem(503, "too_many_connections", f"{full}; nothing was done, try again").reply(),
+            refusal=Problem(
+                503, "too_many_connections", f"{full}; the request had no effect, and can be retried"
+            ).reply(),
             first_request_s=settings.first_request_within_s,
             idle_s=settings.idle_within_s,
             malformed=_malformed,

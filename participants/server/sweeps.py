@@ -76,7 +76,7 @@ class Sweeps:
             except Exception as error:  # noqa: BLE001  # a bug must not end the scans: it is logged and retried
                 if not failed:
                     defect = None if isinstance(error, Unavailable) else error
-                    _log.warning("the prepared branches cannot be listed for now: %s", error, exc_info=defect)
+                    _log.warning("the prepared branches cannot be listed at the moment: %s", error, exc_info=defect)
                 failed = True
                 self._metrics.swept(failed=True)
                 continue

@@ -218,7 +218,7 @@ class _Forwarder:
                 said = {name: response.headers[name] for name in _SAID if name in response.headers}
                 return HttpResponse(response.status, said, await response.read())
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
-            _log.info("the worker that has the resource manager does not answer: %r", error)
+            _log.info("the worker that owns the resource manager does not answer: %r", error)
             return UNAVAILABLE.reply()
 
 

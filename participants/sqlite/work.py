@@ -135,7 +135,7 @@ class Blocked(Refuse):
 @lru_cache(maxsize=256)  # once for each statement
 def _warn_of_skipped_row(table: str, sql: str) -> None:
     _log.warning(
-        "an operation caught the error for a locked row of %s, and went on with another row: %s. If it is meant to "
+        "an operation caught the error for a locked row of %s, and continued with another row: %s. If it is meant to "
         "skip duplicates, write ON CONFLICT DO NOTHING instead, because the locked row may never be committed",
         table,
         sql,
@@ -306,7 +306,9 @@ class SqliteBranch:
     @staticmethod
     def _lost() -> BaseException:
         """The error that is being handled, such as the one that has ended the transaction, or else a refusal."""
-        return sys.exception() or Refuse("failed_transaction: the operation went on after an error in its transaction")
+        return sys.exception() or Refuse(
+            "failed_transaction: the operation continued after an error in its transaction"
+        )
 
     def lock_shared(self, table: str, *key: Value) -> None:
         """Prevents the row with primary key `key` from being changed, inserted or deleted until this transaction is
@@ -348,7 +350,7 @@ class SqliteBranch:
                 pass  # the operation closed it, and got an error if statements were left
             except apsw.ExecTraceAbort:
                 raise Refuse(
-                    "not_allowed: statements were left out: statements after one that returns rows run only once "
+                    "not_allowed: some statements did not run: statements after one that returns rows run only once "
                     "all of those rows are read; execute them one by one"
                 ) from None
         for cursor in self._cursors:
@@ -357,7 +359,7 @@ class SqliteBranch:
             except apsw.IncompleteExecutionError:
                 # The operation has used the cursor that `execute` returned for more work, which stopped at a row.
                 raise Refuse(
-                    "not_allowed: statements were left out: a cursor's executemany or execute stops at each row that"
+                    "not_allowed: some statements did not run: a cursor's executemany or execute stops at each row that"
                     " it returns; read all rows, or call branch.execute for each statement"
                 ) from None
 

@@ -68,7 +68,7 @@ async def test_a_run_that_fails_only_in_stopping_leaves_its_evidence(
         return site
 
     async def stop() -> None:
-        raise ProcessTrouble("n1 was sent SIGKILL and is still there")
+        raise ProcessTrouble("n1 was sent SIGKILL, but is still running")
 
     async def nothing_else(site: Site, *_: Any) -> None:
         async with site:
@@ -79,7 +79,7 @@ async def test_a_run_that_fails_only_in_stopping_leaves_its_evidence(
     monkeypatch.setattr(running, "judge", lambda *_: {})
     verdict = await judged(tmp_path)
     assert verdict.complaints == {}
-    assert verdict.trouble == "ProcessTrouble: n1 was sent SIGKILL and is still there"
+    assert verdict.trouble == "ProcessTrouble: n1 was sent SIGKILL, but is still running"
 
 
 def test_a_check_that_cannot_be_made_is_a_complaint() -> None:

@@ -117,7 +117,7 @@ def _submit_arguments(command: argparse.ArgumentParser) -> None:
         "--timeout",
         type=a_timeout,
         metavar="S",
-        help="seconds (or a duration, such as 2h) until an abort if undecided (10)",
+        help="abort if still undecided after this many seconds, or a duration such as 2h (10)",
     )
     command.add_argument("--key", type=a_text, help="idempotency key; identifies one transaction for up to 20 hours")
     command.add_argument("--protocol", help="the commit protocol: 2pc or saga (2pc)")

@@ -25,7 +25,7 @@ _NAMED: Final = 5
 def objection(found: str, question: str) -> str | None:
     """Ask for confirmation. Returns None if it is given, and otherwise the end of the error message."""
     if not sys.stdin.isatty():
-        return f", because there is no terminal to confirm on: pass --yes. {found}"
+        return f", because there is no terminal to ask for confirmation: pass --yes. {found}"
     print(f"{found}\n{question} [y/N] ", end="", file=sys.stderr, flush=True)
     return None if sys.stdin.readline().strip().lower() in ("y", "yes") else ""
 

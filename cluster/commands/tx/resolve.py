@@ -52,7 +52,9 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
     txn = transaction(answer)
     branch = next((branch for branch in txn["branches"] if branch["branch"] == arguments.branch), None)
     if branch is None:
-        raise NotANode(f"the server is not a node: {txn['gid']} is shown without the branch {arguments.branch}")
+        raise NotANode(
+            f"the server is not an Outlast node: {txn['gid']} is shown without the branch {arguments.branch}"
+        )
     name = branch["participant"]
     # Running a saga step requires its payload, which this response does not include.
     can_tell = not (is_saga(txn) and arguments.outcome == "commit")

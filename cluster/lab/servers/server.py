@@ -129,7 +129,7 @@ class DatabaseServer(ABC):
         for identity in killed:
             identity.signal(signal.SIGKILL)
         if not await self._gone([identity.pid for identity in killed]):
-            raise ProcessTrouble(f"{self.name} was sent SIGKILL and is still there after {_GONE_S:g} s")
+            raise ProcessTrouble(f"{self.name} was sent SIGKILL, but is still running after {_GONE_S:g} s")
         self._let_go()
         return True
 

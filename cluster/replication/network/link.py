@@ -112,11 +112,11 @@ class Link(asyncio.Protocol):
         # uvloop's transports do not inherit from asyncio's.
         self._transport = made = cast("asyncio.Transport", transport)
         if not self._owner.admit(self, accepted=self.accepted):
-            self.drop("too many connections are in their handshake")
+            self.drop("too many handshakes are in progress")
             return
         self._vouched = self._owner.vouched(made)
         if not self._vouched or (self.peer is not None and self.peer not in self._vouched):
-            self.drop(f"its certificate is not that of {self.peer or 'a peer'}")
+            self.drop(f"its certificate does not belong to {self.peer or 'a peer'}")
             return
         _set_options(made.get_extra_info("socket"), self._settings.unanswered_timeout_s)
         self._deadline = asyncio.get_running_loop().call_later(
@@ -149,7 +149,7 @@ class Link(asyncio.Protocol):
             # A probe sends nothing at all, and is not worth a log line.
             why = f": {exc}" if refused else ""
             self._complain(
-                "hung up", f"{self._name()} closed the connection in the handshake{why}; its log may say more"
+                "hung up", f"{self._name()} closed the connection during the handshake{why}; its log may say more"
             )
         self._dropped = True
         self._rest = bytearray()

@@ -39,4 +39,4 @@ class LogLimiter:
             self._said[about] = since_s, unsaid + 1
             return
         self._said[about] = now_s, 0
-        self._log.log(self._level, "%s%s", line, f" ({unsaid} more like it since the last line)" if unsaid else "")
+        self._log.log(self._level, "%s%s", line, f" ({unsaid} similar messages were suppressed)" if unsaid else "")

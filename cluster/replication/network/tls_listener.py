@@ -109,7 +109,7 @@ class TlsListener:
             loop.call_later(_BREATH_S, self._listen, listener)
             return
         if len(self._handshakes) >= self._handshakes_max:
-            line = f"{len(self._handshakes)} TLS handshakes are under way; closed another connection"
+            line = f"{len(self._handshakes)} TLS handshakes are in progress; closed another connection"
             self._limiter.warn("", "too many", line)
             connection.close()
             return

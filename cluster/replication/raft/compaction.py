@@ -117,7 +117,7 @@ class Compaction:
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
-            _log.error("%s: no room for a snapshot: %s", self._node, error)
+            _log.error("%s: no disk space for a snapshot: %s", self._node, error)
             self._try_again()
             return
         except Exception as error:  # noqa: BLE001 - not a disk failure, so the node keeps running

@@ -310,7 +310,7 @@ class Membership:
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
-            _log.error("%s: no room to store this node's voter status: %s", self._node, error)
+            _log.error("%s: no disk space to store this node's voter status: %s", self._node, error)
             self._next_keep_s = self._clock.monotonic_s() + self._settings.snapshot_retry_s
             return
         is_new = wanted.voter and not self._voter_status.is_voter

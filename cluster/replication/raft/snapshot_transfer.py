@@ -250,7 +250,7 @@ class CatchUp:
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
-            _log.error("no room for a snapshot from %s: %s", incoming.source[0], error)
+            _log.error("no disk space for a snapshot from %s: %s", incoming.source[0], error)
             incoming.busy = False
             self._drop_incoming()
             return

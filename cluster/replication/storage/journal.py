@@ -368,7 +368,7 @@ class DurableJournal:
                 self._write()
                 if self._full is not None:
                     _log.warning(
-                        "%s: closed the journal with %d bytes unwritten, because the disk has no room for them",
+                        "%s: closed the journal with %d bytes unwritten, because the disk is full",
                         self._where,
                         self._unsynced_bytes,
                     )
@@ -482,7 +482,7 @@ class DurableJournal:
                 self._unsynced_bytes -= size
                 was_full, self._full = self._full is not None, None
             if was_full:
-                _log.warning("%s: the disk has room again", self._where)
+                _log.warning("%s: the disk has free space again", self._where)
             self._report()
             self._drop()
             return 0.0 if self._queue else self._settings.mark_after_s

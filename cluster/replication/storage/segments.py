@@ -108,7 +108,7 @@ def _update_header(segment: _Segment, file: File, header: SegmentHeader) -> None
     except OSError as error:
         if error.errno not in NO_ROOM:
             raise
-        _log.debug("%s: no room to update the header: %s", segment.name, error)
+        _log.debug("%s: no disk space to update the header: %s", segment.name, error)
     else:
         segment.header = header
 
@@ -172,7 +172,7 @@ class Segments:
             self._file.write(self._end, content)
         except OSError as error:
             if error.errno in NO_ROOM:
-                raise DiskFull(f"no room in {self._disk.where()}: {error}") from error
+                raise DiskFull(f"no disk space in {self._disk.where()}: {error}") from error
             raise
         self._sync(self._file)
         self._owed = []
@@ -284,7 +284,7 @@ class Segments:
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
-            _log.debug("%s: no room to preallocate: %s", self._disk.where(), error)
+            _log.debug("%s: no disk space to preallocate: %s", self._disk.where(), error)
 
     def _fill(self, end: int) -> None:
         while self._allocated < end:
@@ -352,7 +352,7 @@ class Segments:
         # Older versions record no size, but they too sync the first block before they name a segment.
         synced_bytes = max(header.synced_bytes, _BLOCK_BYTES)
         if size < synced_bytes:
-            self._corrupt(name, size, f"the file was cut short; it had at least {synced_bytes} bytes")
+            self._corrupt(name, size, f"the file was truncated; it had at least {synced_bytes} bytes")
 
     def _check_reach(self, first_name: str) -> None:
         """The log must not begin before the first segment does."""

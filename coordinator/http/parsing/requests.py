@@ -358,7 +358,7 @@ def registration(name: str, body: Mapping[str, Any]) -> tuple[str, bool, tuple[s
     only(body, ("url", "batch", "topics", "operations"), "the body")
     url, batch, topics = body.get("url"), body.get("batch", False), body.get("topics", [])
     if not isinstance(url, str):
-        raise Unprocessable("url must say where the participant is, such as http://127.0.0.1:7201", code="invalid_url")
+        raise Unprocessable("url must be the participant's URL, such as http://127.0.0.1:7201", code="invalid_url")
     try:
         url = base_url(url)
     except Misspelt as error:
@@ -428,7 +428,7 @@ _FILTERS: Final = ("text", "participant", "protocol", "since", "until")
 def _filter(query: Mapping[str, str], state: str | None) -> Filter:
     given = {name: _words(query[name], name) for name in _FILTERS if name in query}
     if (empty := next((name for name, value in given.items() if not value), None)) is not None:
-        raise Unprocessable(f"{empty} is empty: leave it out to see everything")
+        raise Unprocessable(f"{empty} is empty: omit it to list everything")
     return Filter(
         states=(State.ACTIVE, State.PREPARING)
         if state == _UNDECIDED
@@ -446,7 +446,7 @@ def _date_ms(text: str, field: str) -> int:
     try:
         date = datetime.fromisoformat(text)
     except ValueError as error:
-        raise Unprocessable(f"{field} must be a date such as 2026-01-31T12:00:00Z, not {text[:40]!r}") from error
+        raise Unprocessable(f"{field} must be a timestamp such as 2026-01-31T12:00:00Z, not {text[:40]!r}") from error
     return round((date if date.tzinfo else date.replace(tzinfo=UTC)).timestamp() * 1000)
 
 
@@ -456,4 +456,4 @@ def check_query(query: Mapping[str, str], known: tuple[str, ...]) -> None:
     names = [name for name, _value in query.items()]  # `items` yields every occurrence of a parameter
     for name in names:
         if names.count(name) > 1:
-            raise BadRequest(f"the query gives {name} twice")
+            raise BadRequest(f"the query specifies {name} twice")

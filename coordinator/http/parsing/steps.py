@@ -49,7 +49,7 @@ def step(value: Mapping[str, Any], before: str | None, where: str, limits: Limit
     after = _after(value["after"], where) if "after" in value else () if before is None else (before,)
     if kind is _WAIT:
         if "for_s" not in value:
-            raise Unprocessable(f"{where} is a wait, and needs for_s: how many seconds it lasts", code="no_duration")
+            raise Unprocessable(f"{where} is a wait, so it needs for_s, its duration in seconds", code="no_duration")
         for_ms = _duration_ms(value["for_s"], f"{where}.for_s", limits)
         name = branch_name(value, _WAIT, where)
         return BranchPlan(name=name, participant="", payload=b"null", kind=kind, after=after, for_ms=for_ms)

@@ -74,7 +74,7 @@ class BackupRoutes(RouteGroup):
             most = self._limits.max_backups
             if self._backups >= most:
                 raise TooMany(
-                    f"{most} backups are in progress (max_backups); nothing was started, try again later",
+                    f"{most} backups are in progress (max_backups); no backup was started, so try again later",
                     code="too_many_backups",
                 )
             self._backups += 1
@@ -134,7 +134,9 @@ class BackupRoutes(RouteGroup):
             try:
                 return await self._receive(request, int(text))
             except (NotLeader, ShuttingDown) as error:
-                raise NotRestored(f"the leader changed midway: {error}; nothing was done, restore again") from error
+                raise NotRestored(
+                    f"the leader changed during the restore: {error}; nothing was done, so run the restore again"
+                ) from error
 
         return await self._relay.stream(request, caller, here, upload=True, stall_s=self._config.timing.copy_stall_s)
 
@@ -178,7 +180,7 @@ class BackupRoutes(RouteGroup):
             raise
         if applied.verdict is not Verdict.APPLIED:
             if not self._ledger.is_fresh:
-                raise NotEmpty("this cluster has had transactions since the restore began; nothing was done")
+                raise NotEmpty("transactions were started in this cluster during the restore; nothing was done")
             raise NotRestored(f"the backup was rejected: {applied.detail or applied.verdict.value}; nothing was done")
         _log.warning("restored %d transactions from a backup made at %s", header.transactions, date(header.made_at))
         body = {"restored": header.to_plain(), "epoch_base": base, "reconciliation": self._inquiry.status()}
@@ -296,7 +298,7 @@ async def _staged(piece: "asyncio.Future[Applied]") -> None:
         applied = await piece
     except OutcomeUnknown as error:
         raise NotRestored(
-            "the log did not commit a piece of the backup in time; nothing was done, restore again"
+            "the log did not commit a piece of the backup in time; nothing was done, so run the restore again"
         ) from error
     if applied.verdict is Verdict.MALFORMED:
         raise Unprocessable(f"the backup cannot be used: {applied.detail}; nothing was done", code="broken_copy")

@@ -36,7 +36,7 @@ class Reconciliation(RouteGroup):
         async def here() -> HttpResponse:
             self._require_leading()
             if self._ledger.lost is None:
-                raise Conflict("this cluster is not reconciling, so there is no participant to leave out")
+                raise Conflict("this cluster is not reconciling, so there is no participant to exclude")
             if name not in self._ledger.participants:
                 raise no_such_participant(name)
             applied = await self._requests.log(LostRangeNoted(without=name), 200)

@@ -427,7 +427,7 @@ class Delivery:
         name, own = channel.participant.name, self._stamp().epoch
         channel.holding.discard(queued.key)
         channel.counted.pop(queued.key, None)
-        queued.trouble = f"it has heard from epoch {epoch} of a cluster with this name, but this node is at epoch {own}"
+        queued.trouble = f"it has seen epoch {epoch} of a cluster with this name, but this node is at epoch {own}"
         if channel.is_news(queued.trouble, self._clock.monotonic_s()):
             _log.warning(
                 "participant %s: %s; either this node was deposed, or another cluster uses the same name",

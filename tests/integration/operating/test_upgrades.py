@@ -165,9 +165,7 @@ async def test_software_that_is_too_old_stops_and_harms_nothing(tmp_path: Path) 
             kept = sorted(log.glob("*.snapshot"))
             status, said = await world.run("-c", OLDER, world.cluster.data / first / "node.toml")
             assert status == 1, said
-            assert (
-                f"this cluster works at level {NEWEST}, but this version supports only up to level 1: install" in said
-            )
+            assert f"this cluster is at level {NEWEST}, but this version supports only up to level 1: install" in said
             assert "Traceback" not in said
             assert sorted(log.glob("*.snapshot*")) == kept
             await world.told(20)

@@ -651,7 +651,7 @@ async def test_a_misconfigured_server_is_rejected_with_the_setting_to_change():
         await poor.close()
         await server.single(OTHER_SERVER)
         other = PostgresManager(server.dsn(user="other"), operations)
-        with pytest.raises(Misconfigured, match=r"this is CockroachDB CCL v24\.1\.0, and PostgreSQL itself is needed"):
+        with pytest.raises(Misconfigured, match=r"this is CockroachDB CCL v24\.1\.0, but PostgreSQL is required"):
             await other.open()
         await other.close()
         assert "CockroachDB" in (await doctor.look("db", server.dsn(user="other"))).trouble

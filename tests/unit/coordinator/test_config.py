@@ -86,6 +86,7 @@ def test_omitted_settings_get_their_defaults(tmp_path):
         ("max_branches = 8", "branches = 8", "limits has no setting 'branches'"),
         ("backoff_min_s = 1", 'backoff_min_s = "1"', "backoff_min_s in timing must be a number, without quotes"),
         ("max_branches = 8", "stuck_after_s = 8", "it belongs in the section [timing]"),
+        ("max_branches = 8", "generation = 2", "'generation'; move it above the first section"),
         ("[timing]", "[timings]", "no setting 'timings'"),
         ("[limits]\nmax_branches = 8", "", None),
         ('id = "n3"', "", "nodes lacks id"),

@@ -268,7 +268,7 @@ def test_an_entry_from_newer_software_stops_the_node_before_any_change(newer):
 
 
 def test_the_error_reports_the_clusters_higher_level():
-    with pytest.raises(NeedsNewer, match="this cluster works at level 2, but this version supports only up to level 1"):
+    with pytest.raises(NeedsNewer, match="this cluster is at level 2, but this version supports only up to level 1"):
         do(ledger_at(1, understands=1), Raised(level=2))
 
 
@@ -460,7 +460,7 @@ async def test_a_node_below_the_cluster_level_is_logged_once(caplog):
 
         replicas.understand |= {"n2": None, "n3": 1}
         await kept_house(3)
-        assert caplog.text.count(f"n3 announces level 1, but this cluster works at level {NEWEST}") == 1
+        assert caplog.text.count(f"n3 announces level 1, but this cluster is at level {NEWEST}") == 1
         assert "n2" not in "".join(record.message for record in caplog.records if record.levelname == "WARNING")
         assert node.node.ledger.level == NEWEST
         replicas.understand |= {"n3": NEWEST}

@@ -207,7 +207,7 @@ async def test_wide_names_are_refused_until_every_node_understands_them(null: Pa
             ("POST", f"/v1/transactions/{gid}/branches", wide, "teaPot"),
         ]
         for method, path, body, name in wanted:
-            says = f"names like {name!r} need level {WIDE_NAMES}, and this cluster works at level {HELD}: n1 announces"
+            says = f"names like {name!r} need level {WIDE_NAMES}, and this cluster is at level {HELD}: n1 announces"
             refused(await node.call(method, path, body), 503, "not_before_upgrade", says)
         assert (await node.submit("stock")).json["decision"] == "commit", "all else goes on"
         assert (len(node.node.ledger), set(node.node.ledger.participants)) == (2, {"stock"})
@@ -223,7 +223,7 @@ async def test_a_backup_with_wide_names_needs_a_cluster_at_that_level(shop: Runn
     log = MemoryLog("n1", understands=HELD)
     async with running(replace(configs()[0], generation=2), log) as anew:
         await eventually(lambda: anew.node.ledger.level == HELD)
-        says = f"backups of level {NEWEST} need level {NEWEST}, and this cluster works at level {HELD}: n1 announces"
+        says = f"backups of level {NEWEST} need level {NEWEST}, and this cluster is at level {HELD}: n1 announces"
         refused(await anew.call("POST", "/v1/restore", raw=copy), 503, "not_before_upgrade", says, "nothing was done")
         assert anew.node.ledger.is_fresh
         log._understands = NEWEST

@@ -574,7 +574,7 @@ async def test_a_certificate_error_is_reported_briefly(pki: Pki, what: str) -> N
     why = "certificate has expired"
     if what == "an issuer":
         why = "unable to get local issuer certificate; specify the file of the CA that issued it"
-    assert str(caught.value) == f"GET /v1/cluster: {url}: its certificate is refused: {why}; nothing was done"
+    assert str(caught.value) == f"GET /v1/cluster: {url}: its certificate was rejected: {why}; nothing was done"
 
 
 async def test_the_client_verifies_a_node_and_may_show_a_certificate(pki: Pki) -> None:

@@ -258,7 +258,7 @@ async def test_a_stale_epoch_is_no_vote(node: RunningNode, scripted: ScriptedPar
     gid = await expires_after_a_bad_answer(node, "ahead")
     await eventually(lambda: not node.node.ledger.unfinished)
     txn = await node.show(gid)
-    why = "it has heard from epoch 99 of a cluster with this name, but this node is at epoch 1"
+    why = "it has seen epoch 99 of a cluster with this name, but this node is at epoch 1"
     assert txn["reason"] == f"timeout: no vote from ahead ({why})"
     assert scripted.calls() == ["prepare", "abort"]
 

@@ -632,7 +632,7 @@ async def test_a_restore_below_the_epochs_of_an_earlier_one_stays_open_and_asks_
         assert status["open"]
         assert "a" in status["waiting_for"]
         assert remedy in status["participants"]["a"]["trouble"]
-        assert f"ALARM: a has heard from epoch {epoch}" in caplog.text
+        assert f"ALARM: a has seen epoch {epoch}" in caplog.text
         assert await life.outcome(torn) != "aborted"
         assert await world.states(torn) == {torn: "cp"}
     async with Life(world, Stopped(WRAPS_AT_S + 30)) as life:

@@ -286,7 +286,7 @@ async def test_an_application_may_start_more_than_once(mounted):
     async with once.lifespan():
         with pytest.raises(RuntimeError, match="started already"):
             await once.lifespan().__aenter__()
-    with pytest.raises(RuntimeError, match="a function that makes one"):
+    with pytest.raises(RuntimeError, match="a function that creates one"):
         await once.lifespan().__aenter__()
 
 

@@ -1026,7 +1026,7 @@ async def test_a_failing_sweep_is_logged_once_and_retried(caplog, error):
         manager.in_doubt = counted
         async with serving(manager, coordinators=(node.url,), sweep_every_s=0.01, **FAST):
             await until(lambda: looks > 3)
-            assert caplog.text.count("cannot be listed for now") == 1
+            assert caplog.text.count("cannot be listed at the moment") == 1
             manager.failing = None
             await NullManager.handle(manager, [Envelope(prepare(1), STAMP)])
             await until(lambda: manager.handled("abort", 1) == 1)

@@ -148,7 +148,7 @@ async def test_an_operation_that_leaves_statements_unexecuted_is_refused(bench, 
     answers = [await bench.prepare(op="half", statements=left_out), await bench.do(op="half", statements=left_out)]
     for answer in answers:
         assert isinstance(answer, Refused)
-        assert answer.reason.startswith("not_allowed: statements were left out")
+        assert answer.reason.startswith("not_allowed: some statements did not run")
     assert (bench.balance("ann"), bench.balance("bob")) == (100, 100)
     assert isinstance(await bench.do(op="half", statements=left_out, read=True), Done)
     assert bench.balance("bob") == 110
@@ -161,7 +161,7 @@ async def test_a_compensation_that_leaves_statements_unexecuted_has_no_effect(be
     step = await bench.do(kind="step", op="wholly", statements=f"{GIVES}; {TAKES}; DELETE FROM news", read=True)
     answer = await bench.decide(Undo, step.gid)
     assert isinstance(answer, Pending)
-    assert answer.reason.startswith("not_allowed: statements were left out")
+    assert answer.reason.startswith("not_allowed: some statements did not run")
     assert (bench.balance("ann"), bench.balance("bob")) == (80, 120)
 
 

@@ -17,7 +17,7 @@ def test_warnings_are_limited_to_one_per_minute_for_each_host_and_kind(caplog: p
     assert caplog.messages == ["n1: somebody is unknown", "n1: another is unknown", "n1: somebody is silent"]
     now_s += 60.0
     complaints.warn("a", "unknown", "n1: somebody is unknown")
-    assert caplog.messages[3:] == ["n1: somebody is unknown (479 more like it since the last line)"]
+    assert caplog.messages[3:] == ["n1: somebody is unknown (479 similar messages were suppressed)"]
 
 
 def test_unknown_callers_cannot_fill_the_log_or_memory(caplog: pytest.LogCaptureFixture) -> None:

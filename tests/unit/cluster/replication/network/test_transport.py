@@ -439,7 +439,7 @@ async def test_unauthenticated_connections_are_limited(wire: Wire, caplog: pytes
     silent = [await wire.connect() for _ in range(3)]
     reader, writer = await wire.connect()
     assert await closed(reader) == b""
-    assert "too many connections are in their handshake" in caplog.text
+    assert "too many handshakes are in progress" in caplog.text
     for _reader, each in [*silent, (reader, writer)]:
         each.close()
     await serves(wire)

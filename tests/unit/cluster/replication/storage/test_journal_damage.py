@@ -240,7 +240,7 @@ def test_an_older_versions_segment_is_refused_if_its_first_block_is_incomplete()
     as_an_older_version_wrote_it(disk)
     name = disk.names()[-1]
     disk.put(name, disk.content(name)[:1628])
-    with pytest.raises(JournalCorrupt, match="the file was cut short; it had at least 4096 bytes"):
+    with pytest.raises(JournalCorrupt, match="the file was truncated; it had at least 4096 bytes"):
         opened(disk)
 
 

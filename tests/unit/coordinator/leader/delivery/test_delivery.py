@@ -799,10 +799,10 @@ async def test_varying_error_texts_do_not_flood_the_log(
 
 
 async def test_the_reason_why_batches_are_rejected_is_reported(sender: Sender, scripted: ScriptedParticipant) -> None:
-    scripted.rule = saying({"code": "forbidden", "detail": "the token is not the configured one"}, status=403)
+    scripted.rule = saying({"code": "forbidden", "detail": "the token does not match the configured token"}, status=403)
     sender.send(scripted, prepare(1), batch=True)
     await eventually(lambda: sender.delivery.channels.status()["stock"].trouble)
-    said = "a batch was answered with status 403: 'the token is not the configured one'"
+    said = "a batch was answered with status 403: 'the token does not match the configured token'"
     assert sender.delivery.channels.status()["stock"].trouble == said
 
 
