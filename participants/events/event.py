@@ -83,14 +83,14 @@ def published(topic: str, key: Key, data: dict[str, Any], after_s: Delay) -> Pub
 def _key_text(key: object) -> str:
     """The key as text, spelled as it would be in the event's data."""
     value = key.value if isinstance(key, Enum) else key
+    if not isinstance(value, int) and isinstance(value, Integral):  # such as NumPy's integers
+        value = int(value)
     if isinstance(value, str):
         text = str.__str__(value)
-    elif isinstance(value, Integral) and type(value) is not bool:  # includes NumPy's integers
-        text = str(int(value))
     elif isinstance(value, Key) and not isinstance(value, bool):
         text = json_of(value).decode().strip('"')
     else:
-        raise ValueError(  # callers catch ValueError for every invalid key
+        raise ValueError(  # noqa: TRY004  # callers catch ValueError for every invalid key
             f"an event's key must be a string, an integer, a UUID, a decimal or a date, not {key!r:.140}"
         )
     if not is_key(text):

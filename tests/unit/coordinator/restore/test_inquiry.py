@@ -471,6 +471,7 @@ async def test_a_transaction_that_ended_with_an_unknown_outcome_is_dropped():
         assert (await life.closed())["settled"]["forgotten"] == 1
         reply = await life.node.call("GET", f"/v1/transactions/{gid}")
         assert (reply.status, reply.code) == (410, "forgotten")
+        assert "was lost when the cluster was restored" in reply.json["detail"]
 
 
 @pytest.mark.slow
