@@ -5,7 +5,6 @@ and `WHERE id = ?` matches no integer. The usual remedy is `sqlite3.register_ada
 Without one, the value stays a BLOB, since the program's existing rows may hold the same bytes, and an alarm is raised.
 """
 
-import sqlite3
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -33,7 +32,8 @@ def adapt_numpy_values(branch: object, parameters: Any) -> Any:
     values = parameters.values() if is_named else parameters
     if not any(map(is_blob, values)):
         return parameters
-    values = [sqlite3.adapt(value, sqlite3.PrepareProtocol, value) if is_blob(value) else value for value in values]
+    if (sqlite3 := sys.modules.get("sqlite3")) is not None:  # otherwise no adapter is registered
+        values = [sqlite3.adapt(value, sqlite3.PrepareProtocol, value) if is_blob(value) else value for value in values]
     blob = next(filter(is_blob, values), None)
     if blob is not None and (call := call_of(branch)) is not None:
         call.alarm(
