@@ -50,7 +50,7 @@ def backup(arguments: argparse.Namespace) -> int:
         _show(arguments, arguments.file, header, size)
         return OK
     if arguments.file.exists():
-        raise ProcessTrouble(f"{arguments.file} already exists; choose another name, or move that file")
+        raise ProcessTrouble(f"{arguments.file} is there already; choose another name, or move that file")
     return with_nodes(arguments, _backup)
 
 

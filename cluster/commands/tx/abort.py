@@ -140,7 +140,7 @@ async def _abort(arguments: argparse.Namespace, caller: Caller) -> int:
         _warn_of_retry(arguments, txn)
         return OK
     if txn["decision"] == "commit":
-        return complain(f"{txn['gid']} cannot be aborted: the cluster has already decided to commit it", FAILED)
+        return complain(f"{txn['gid']} cannot be aborted: its commit was decided already", FAILED)
     if txn.get("closing"):
         return complain(
             f"{txn['gid']} is not cancelled yet: the cluster is asking the participant whether the pivot is done. If "

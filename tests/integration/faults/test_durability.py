@@ -87,7 +87,7 @@ class CrampedWorld(ShopWorld):
         super().__init__(folder, seed=seed)
         self.cramped = cramped
         self.size = size
-        self.expected_lines += ["no room", "cannot participate until disk space is available"]
+        self.expected_lines += ["no disk space", "cannot participate until disk space is available"]
 
     async def prepare(self, stack: AsyncExitStack) -> None:
         await super().prepare(stack)

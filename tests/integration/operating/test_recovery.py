@@ -161,7 +161,7 @@ async def test_a_backup_under_load_is_restored(tmp_path: Path) -> None:
             await nothing_is_prepared(world)
             books_are_right(world)
             refused = await outlast("restore", file, "--data", world.cluster.data, status=1)
-            assert "has had transactions" in str(refused)
+            assert "already contains transactions" in str(refused)
         world.cluster = old
 
 

@@ -125,7 +125,7 @@ def test_aborting_several_keys_names_those_that_a_client_may_retry(client, capsy
 def test_a_key_whose_later_attempt_has_committed_cannot_be_aborted(client, tx):
     client.submit([Branch("desk", {"op": "conflict"})], key="order-17")
     assert client.submit([Branch("desk", {"op": "nothing"})], key="order-17/try-2").committed
-    assert "the cluster has already decided to commit it" in tx("abort", "--key", "order-17", status=1)
+    assert "its commit was decided already" in tx("abort", "--key", "order-17", status=1)
 
 
 def test_a_wrong_type_of_key_or_branches_is_named(client):

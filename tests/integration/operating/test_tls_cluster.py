@@ -207,7 +207,7 @@ def test_a_node_with_invalid_tls_files_refuses_to_start(tmp_path: Path) -> None:
     toml.write_text(text[: text.index("[tls]")] + text[text.index("[[nodes]]") :].replace("127.0.0.1", "10.0.0.1"))
     assert "outlast certs" in outlast("node", "--config", toml, status=2).stderr
     done = outlast("participant", "null", "--host", "10.0.0.1", status=2)
-    assert "beyond loopback" in done.stderr
+    assert "not a loopback address" in done.stderr
 
 
 def test_tls_cannot_be_added_to_an_existing_local_cluster(tmp_path: Path) -> None:

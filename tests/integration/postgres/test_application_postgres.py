@@ -133,7 +133,7 @@ class TestPostgres(ApplicationContract):
 
     async def test_a_connection_in_a_transaction_is_refused(self, bank: Bank, client: Client) -> None:
         async with bank.pool() as pool, pool.acquire() as connection, connection.transaction():
-            with pytest.raises(ValueError, match="in a transaction already"):
+            with pytest.raises(ValueError, match="already in a transaction"):
                 async with client.transaction() as tx, tx.enlist("bank", connection):
                     pass
             assert tx.result.aborted

@@ -358,7 +358,7 @@ async def test_an_unsupported_source_is_explained_with_a_remedy(shop: Shop) -> N
         connections.settings["default"]["ATOMIC_REQUESTS"] = False
         with shop.psycopg() as other:
             other.execute("SELECT 1")
-            assert "in a transaction already, as it is after any statement" in refusal(other)
+            assert "already in a transaction, as it is after any statement" in refusal(other)
         assert "pass sessionmaker(engine)" in refusal(Session())
         engines = create_engine("sqlite://"), create_async_engine(address)
         for unknown in (

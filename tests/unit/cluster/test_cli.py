@@ -68,7 +68,7 @@ def test_without_a_command_the_help_is_printed(
         (["up", "--port", "70000"], "not a port"),
         (["up", "--port", "80"], "not a port from 1024"),
         (["up", "--port", "127.0.0.1:7001"], "write 7001 alone"),
-        (["up", "--data", ""], "is it a variable that is not set"),
+        (["up", "--data", ""], "did it come from an unset variable"),
         (["participant", "null", "--host", "127.0.0.1:7201"], "write the host alone"),
         (["tx", "show", ""], "it is empty"),
         (["tx", "submit", "--key", ""], "it is empty"),
@@ -416,7 +416,7 @@ def tx(fake: tuple[FakeNode, str], capsys: pytest.CaptureFixture[str]) -> Tx:
         ((202, TXN), ["--wait", "ended"], 3, "still committing"),
         ((422, {"title": "Invalid", "detail": "participant 'a' is not registered"}), [], 1, "'a' is not registered"),
         ((500, "oops"), [], 1, "status 500"),
-        ((500, {"code": "internal", "detail": "The request may have taken effect"}), [], 3, "may have been done"),
+        ((500, {"code": "internal", "detail": "The request may have taken effect"}), [], 3, "may have taken effect"),
     ],
 )
 async def test_submit_reports_each_answer_with_its_exit_status(
@@ -650,10 +650,10 @@ async def test_a_flow_without_events_or_without_answers_says_so(fake: tuple[Fake
     silent = {**found, "unanswered": [{"participant": "stock", "trouble": "no answer within 1 s"}]}
     problem = {"title": "No leader", "detail": "no node leads"}
     for answer, status, says in (
-        ((200, found), 1, "no event about 7 is retained"),
+        ((200, found), 1, "no event with the key 7 is retained"),
         ((200, silent), 3, "stock did not report its events: no answer within 1 s"),
         ((404, {"detail": "GET /v1/flows/7"}), 1, "GET /v1/flows/7"),
-        ((200, {"transactions": []}), 3, "not a node"),
+        ((200, {"transactions": []}), 3, "not an Outlast node"),
         ((503, problem), 3, "no node leads"),
     ):
         fake[0].answers = [answer]

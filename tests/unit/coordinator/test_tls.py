@@ -264,7 +264,7 @@ async def test_a_node_of_another_cluster_with_the_same_ca_is_rejected(
     reader, writer = await asyncio.open_connection(*wire.addresses["n1"], ssl=gullible(other.node("n2")))
     writer.write(hello("n2"))
     assert await until_closed(reader) == b""
-    assert "certificate is not that of" in caplog.text
+    assert "certificate does not belong to" in caplog.text
     await close(writer)
     await wire.serves()
 
@@ -320,7 +320,7 @@ async def test_nothing_is_sent_to_an_impostor_at_a_peers_address(
     pair = ACCEPTORS[attack](Authorities(wire.pki, stranger))
     server = await asyncio.start_server(impostor, *wire.addresses["n1"], ssl=acceptor(pair))
     two = await wire.start("n2")
-    await eventually(lambda: "TLS handshake with n1" in caplog.text or "is not that of n1" in caplog.text)
+    await eventually(lambda: "TLS handshake with n1" in caplog.text or "does not belong to n1" in caplog.text)
     await wire.stop("n2")
     server.close()
     await server.wait_closed()

@@ -98,7 +98,7 @@ def test_valid_plans_are_accepted(branches):
         ([step("r", "retry"), step("p", "pivot")], "step_too_late", "p is a pivot"),
         ([step("p", "pivot"), step("s", after="")], "beside_pivot", "s comes neither before the pivot p"),
         ([step("p", "pivot"), step("w", "wait", "", for_s=1)], "beside_pivot", "w comes neither"),
-        ([step("w", "wait")], "no_duration", "branches[0] is a wait, and needs for_s"),
+        ([step("w", "wait")], "no_duration", "branches[0] is a wait, so it needs for_s"),
         ([step("a", "hope")], "invalid_kind", "step, pivot, retry, wait"),
         ([step("a", ["step"])], "invalid_kind", "step, pivot, retry, wait"),
         ([step("a", for_s=5)], "misplaced_field", "branches[0].for_s is not valid for a step"),

@@ -152,7 +152,7 @@ def test_a_later_resolution_needs_its_own_acknowledgement():
         ((resolved("a", Decision.COMMIT),), resolved("a", Decision.ABORT)),
         ((Ended(gid=GID),), resolved()),
     ],
-    ids=["acknowledged for nothing", "no such branch", "resolved already", "ended"],
+    ids=["acknowledged for nothing", "no such branch", "already been resolved", "ended"],
 )
 def test_a_resolution_in_the_wrong_state_changes_nothing(before, entry):
     ledger = ledger_with()

@@ -55,7 +55,7 @@ def test_a_literal_tilde_directory_from_older_versions_is_still_found(home, tmp_
 @pytest.mark.parametrize(
     ("typed", "says"),
     [
-        ("", "is it a variable that is not set"),
+        ("", "did it come from an unset variable"),
         ("$HOME/outlast", "variables are not expanded"),
         ("~nobody-of-that-name/outlast", "is not a home directory on this machine; write ./~nobody"),
     ],

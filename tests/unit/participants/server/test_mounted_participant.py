@@ -284,7 +284,7 @@ async def test_an_application_may_start_more_than_once(mounted):
             assert await status_of(f"{url}/outlast/healthz") == 200
     once = MountedParticipant(NullManager())
     async with once.lifespan():
-        with pytest.raises(RuntimeError, match="started already"):
+        with pytest.raises(RuntimeError, match="already been started"):
             await once.lifespan().__aenter__()
     with pytest.raises(RuntimeError, match="a function that creates one"):
         await once.lifespan().__aenter__()
@@ -405,8 +405,8 @@ TLS = ServerSettings(certificate="a", key="b", caller_token=TOKEN)
         (lambda it: it.routes("outlast"), ValueError, "must begin with a slash"),
         (lambda it: it.asgi(Starlette(), at="/outlast/"), ValueError, "must not end with one"),
         (lambda it: it.asgi(Starlette()), ValueError, 'at="/outlast"'),
-        (lambda it: type(it)(NullManager(), settings=TLS), SettingsError, "up to the server"),
-        (lambda it: type(it)(NullManager(), socket="a"), SettingsError, "a function that makes the manager"),
+        (lambda it: type(it)(NullManager(), settings=TLS), SettingsError, "server handles TLS"),
+        (lambda it: type(it)(NullManager(), socket="a"), SettingsError, "a function that creates the manager"),
     ],
 )
 def test_invalid_arguments_are_rejected(call, error, why):

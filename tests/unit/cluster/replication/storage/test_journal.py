@@ -354,7 +354,7 @@ def test_closing_on_a_full_disk_keeps_what_was_durable(caplog: pytest.LogCapture
     owner.disk.room = 0
     owner.journal.append(bytes(3800), 2, 1)
     journal = owner.reopened()
-    assert "the disk has no room" in caplog.text
+    assert "the disk is full" in caplog.text
     assert journal.last_index == 1
 
 

@@ -230,7 +230,7 @@ def test_a_segment_that_was_cut_short_is_refused(upgraded: bool) -> None:
     for cut in (*range(HEADER_BYTES, end, SECTOR_BYTES), *range(HEADER_BYTES, end, 745), 1628, end - 1):
         trial = SimulatedDisk(random.Random(1))
         trial.put(name, content[:cut])
-        with pytest.raises(JournalCorrupt, match=f"damaged at byte {cut}: the file was cut short"):
+        with pytest.raises(JournalCorrupt, match=f"damaged at byte {cut}: the file was truncated"):
             opened(trial, settings)
         assert trial.content(name) == content[:cut]
 
