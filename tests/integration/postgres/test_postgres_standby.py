@@ -102,6 +102,15 @@ async def insist(ask, *arguments, **payload):
     return await eventually(answered, f"an answer to {arguments}")
 
 
+async def until_committed_on_the_primary(bench, account, balance):
+    """PostgreSQL warns of a cancelled wait for a standby before it makes the commit visible to other sessions."""
+
+    async def is_visible():
+        return await bench.balance(account) == balance
+
+    await eventually(is_visible, "the primary has committed the work, although nobody was told")
+
+
 async def nothing_is_answered_that_no_standby_has(pair, caplog):
     async with bench_on(pair.primary.dsn("test"), through=pair.both, **IMPATIENT) as bench:
         kept, dropped, enlisted, unheard, late, careless, done, read = (bench.gid() for _ in range(8))
@@ -191,7 +200,7 @@ async def no_step_is_done_that_no_standby_has(pair):
                     )
                 answers = await asking
                 assert [type(answer) for answer in answers] == [Unavailable] * len(answers)
-                assert await bench.balance("bob") == 99
+                await until_committed_on_the_primary(bench, "bob", 99)
         assert [type(await insist(ask)) for ask in asked] == [Acked, Done, Done]
         assert [await bench.balance(name) for name in ("ann", "bob", "di")] == [100, 99, 0]
 
@@ -304,7 +313,7 @@ async def test_all_acknowledged_work_survives_a_promotion(caplog):
             with away(pair.standby):
                 with pytest.raises(Unavailable):
                     await bench.commit(cut_short)
-                assert await bench.balance("bob") == 99, "the primary has committed it, and nobody was told"
+                await until_committed_on_the_primary(bench, "bob", 99)
                 await pair.primary.kill()
             await pair.standby.single("ALTER SYSTEM SET synchronous_standby_names = ''")
             await pair.standby.single("SELECT pg_promote()")
