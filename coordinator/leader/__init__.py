@@ -19,6 +19,7 @@ moment.
     deadlines       a heap of due times
 
     leadership      tracks whether this node is the leader
+    leader_watch    warns while this node knows of no leader
     timers          timers that are cancelled when leadership is lost
     adoption        resumes the transactions that the previous leader left
     after_restore   holds transactions back until a restore is reconciled

@@ -72,6 +72,7 @@ from .floor import Floor
 from .group_commit import GroupCommit, QueuedEntry
 from .housekeeping import Housekeeper
 from .leader_time import LeaderTime
+from .leader_watch import LeaderWatch
 from .leadership import OwnLeadership
 from .metrics import Metrics
 from .open_sagas import OpenSagas
@@ -195,6 +196,7 @@ class Driver:
         self.has_started = False
         """Whether the log has been opened and accepted."""
         self._next_round: asyncio.TimerHandle | None = None
+        self._leader_watch = LeaderWatch(log, clock)
         self._housekeeper = Housekeeper(
             config=config,
             ledger=ledger,
@@ -641,6 +643,7 @@ class Driver:
             pause_s = self._housekeeper.round()
             self.sequences.sweep()
             self._open_sagas.tell()
+            self._leader_watch.check()
         except Exception as error:  # noqa: BLE001 - housekeeping must continue, or the ledger would fill up
             _log.critical("unhandled exception in housekeeping; it will be retried", exc_info=error)
         self._next_round = asyncio.get_running_loop().call_later(pause_s, self._housekeep)
