@@ -23,6 +23,7 @@ from uuid import UUID
 import msgspec
 
 from .table_models import load_expired
+from .web_forms import warn_of_repeated_fields
 
 
 class Malformed(ValueError):
@@ -362,7 +363,7 @@ def _plain_of_odd(value: Any, convert: Callable[[Any], Any]) -> Any:
             return [_plain(each, convert) for each in value]
         case dict():
             # As in `json.dumps`. `dict(value)` would expose the lists in which Django's `QueryDict` stores its values.
-            return _plain(dict(value.items()), convert)
+            return _plain(_fields_of(value), convert)
         case _:
             return _plain(convert(value), convert)
 
@@ -428,8 +429,7 @@ def _text_of(value: Any) -> Any:
         case msgspec.Struct():
             return msgspec.to_builtins(value, builtin_types=_CONVERTED_HERE, enc_hook=_text_of, order="deterministic")
         case _ if callable(getattr(value, "items", None)):
-            _require_unique_labels(value)
-            return dict(value.items())
+            return _fields_of(value)
         case _ if isinstance(getattr(value, "_mapping", None), Mapping):  # a row of SQLAlchemy
             return dict(value._mapping)  # noqa: SLF001  # public, despite its name
         case _ if is_dataclass(value):
@@ -440,6 +440,14 @@ def _text_of(value: Any) -> Any:
         case _ if callable(getattr(value, "unicode_string", None)):  # a URL of Pydantic
             return str(value)
     _refuse(value)
+
+
+def _fields_of(mapping: Any) -> dict[Any, Any]:
+    """The items of any mapping as a plain dictionary. Reports values that are lost because a key is repeated."""
+    _require_unique_labels(mapping)
+    items = dict(mapping.items())
+    warn_of_repeated_fields(mapping, items)
+    return items
 
 
 def _require_unique_labels(value: object) -> None:

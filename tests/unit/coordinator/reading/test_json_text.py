@@ -374,6 +374,32 @@ def test_a_web_form_is_written_as_the_standard_library_writes_it():
         assert json.loads(json_of(form)) == json.loads(json.dumps(form)) == {"name": "Ann"}
 
 
+def test_a_web_form_that_loses_values_is_reported_once(caplog):
+    from django.utils.datastructures import MultiValueDict
+    from multidict import MultiDict as AiohttpMultiDict
+    from starlette.datastructures import FormData
+    from werkzeug.datastructures import MultiDict
+
+    def django_form(pairs):
+        form = MultiValueDict()
+        for name, value in pairs:
+            form.appendlist(name, value)
+        return form
+
+    for number, kind in enumerate((django_form, MultiDict, FormData, AiohttpMultiDict)):
+        caplog.clear()
+        field = f"seats_{number}"
+        assert json.loads(json_of(kind([("name", "Ann"), (field, "1A")]))) == {"name": "Ann", field: "1A"}
+        assert not caplog.messages
+        form = kind([("name", "Ann"), (field, "1A"), (field, "1B")])
+        for _ in range(2):
+            assert json.loads(json_of({"form": form})) == {"form": dict(form.items())}
+        (warning,) = caplog.messages
+        assert f"the field '{field}' of a {type(form).__name__} has several values" in warning
+        advised = re.search(r"form\.(\w+)\(", warning)[1]
+        assert getattr(form, advised)(field) == ["1A", "1B"]
+
+
 def test_a_missing_timestamp_is_not_written_as_a_date():
     class NotATime(datetime):
         """Like pandas' NaT, it differs from itself."""

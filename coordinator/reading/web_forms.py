@@ -1,0 +1,37 @@
+"""Notices the values that a web form loses when it is sent as a JSON object.
+
+A form or query string may repeat a field, as a multiple selection does, but a JSON object keeps one value per name.
+This is a warning and not an error, because some forms repeat a field on purpose, with a hidden default for a checkbox.
+"""
+
+import logging
+from collections.abc import Iterable
+from functools import lru_cache
+
+_log = logging.getLogger(__name__)
+
+
+def warn_of_repeated_fields(form: object, names: Iterable[object]) -> None:
+    """Logs a warning if `form` has several values for one of `names`. Does nothing for an ordinary mapping."""
+    kind = type(form)
+    # Django, Werkzeug and Starlette have `getlist`; aiohttp and Litestar have `getall`.
+    method = next((name for name in ("getlist", "getall") if hasattr(kind, name)), None)
+    if method is None:
+        return
+    values_of = getattr(form, method)
+    # One warning at most, because the sender of the form chooses its fields, and could flood the log.
+    repeated = next((name for name in names if len(values_of(name)) > 1), None)
+    if repeated is not None:
+        _warn_once(kind.__name__, method, str(repeated)[:100])
+
+
+@lru_cache(maxsize=256)
+def _warn_once(kind: str, method: str, name: str) -> None:
+    _log.warning(
+        "the field %r of a %s has several values, but only one of them is sent. To send all of them, build a "
+        "dictionary that contains form.%s(%r)",
+        name,
+        kind,
+        method,
+        name,
+    )
