@@ -92,16 +92,27 @@ async def _look_up_keys(arguments: argparse.Namespace, caller: Caller) -> int:
 async def _confirm_keys(arguments: argparse.Namespace, caller: Caller) -> int:
     """Check that no `--key` can still commit. An abort does not stop a client that is between two attempts."""
     status = OK
-    for key, aborted in zip(arguments.key, arguments.selected_by_key, strict=True):
-        attempts = await attempts_with_key(caller, key)
-        if attempts and (attempts[-1]["gid"] != aborted or attempts[-1].get("retryable")):
-            status = complain(
-                f"the submission with the key {key!r} may still commit: an attempt had already failed with a "
-                "retryable error, so its client may try again. Stop the client, and then check the outcome with "
-                f"`outlast tx show {shlex.quote(key)}`",
-                UNKNOWN,
-            )
+    for key, selected in zip(arguments.key, arguments.selected_by_key, strict=True):
+        if attempts := await attempts_with_key(caller, key):
+            status = max(status, _check_latest_attempt(key, attempts[-1], selected))
     return status
+
+
+def _check_latest_attempt(key: str, latest: Mapping[str, Any], selected: str) -> int:
+    """Report what the abort of the attempt `selected` did not prevent. Its own outcome has been reported already."""
+    is_later = latest["gid"] != selected
+    if is_later and latest["decision"] == "commit":
+        return complain(
+            f"the submission with the key {key!r} has committed: its client tried again as {latest['gid']}", FAILED
+        )
+    if latest.get("retryable") or (is_later and latest["decision"] is None):
+        return complain(
+            f"the submission with the key {key!r} may still commit: an attempt had already failed with a retryable "
+            "error, so its client may try again. Stop the client, and then check the outcome with "
+            f"`outlast tx show {shlex.quote(key)}`",
+            UNKNOWN,
+        )
+    return OK
 
 
 async def _find(names: dict[str, str], filters: Mapping[str, str], _: argparse.Namespace, caller: Caller) -> int:

@@ -7,6 +7,7 @@ import pytest
 
 from outlast import Branch, EventKey, Operations, Refuse, Saga, Started, SyncClient, testing
 from outlast.cluster.cli import main
+from outlast.cluster.commands.tx import abort
 from outlast.cluster.local import in_process
 from outlast.participants.sqlite import SqliteManager
 from tests.support.waiting import wait_until
@@ -126,6 +127,25 @@ def test_a_key_whose_later_attempt_has_committed_cannot_be_aborted(client, tx):
     client.submit([Branch("desk", {"op": "conflict"})], key="order-17")
     assert client.submit([Branch("desk", {"op": "nothing"})], key="order-17/try-2").committed
     assert "its commit was decided already" in tx("abort", "--key", "order-17", status=1)
+
+
+@pytest.mark.parametrize(
+    ("operation", "status", "message"),
+    [("nothing", 1, "'order-17' has committed: its client tried again"), ("start", 3, "'order-17' may still commit")],
+)
+def test_an_attempt_that_overtakes_an_abort_is_reported(client, tx, monkeypatch, operation, status, message):
+    client.submit([Branch("desk", {"op": "conflict"})], key="order-17", tries=1)
+    abort_selected = abort._abort_selected
+
+    def retry_and_abort(*arguments):
+        if operation == "start":
+            begin(client, "order-17/try-2")
+        else:
+            assert client.submit([Branch("desk", {"op": operation})], key="order-17/try-2").committed
+        return abort_selected(*arguments)
+
+    monkeypatch.setattr(abort, "_abort_selected", retry_and_abort)
+    assert message in tx("abort", "--key", "order-17", status=status)
 
 
 def test_a_wrong_type_of_key_or_branches_is_named(client):
