@@ -24,6 +24,7 @@ from ..callers import CLUSTER_CALLER, Caller, Callers, Role, token_hash
 from ..credentials import Credentials
 from ..errors import Unauthorized, WrongToken
 from ..serving.request_heads import Head
+from .exchange import HOW_TO_OPEN_LINK
 from .forwarder import PASSED_ON
 
 FOR: Final = "Outlast-For"
@@ -56,9 +57,7 @@ def authenticate(head: Head, credentials: Credentials) -> Caller:
         if callers is not None and head.certified:
             return _named(head.certified, callers, tokens[0])
         if "proof" in head.url.query:
-            raise Unauthorized(
-                "a signed link's `path` accepts only POST. To answer in a browser, open the link's `page` or `url`"
-            )
+            raise Unauthorized(f"a signed link's `path` accepts only POST. {HOW_TO_OPEN_LINK}")
         raise Unauthorized("send the configured token: Authorization: Bearer <token> (`outlast`: --token-file)")
     if _is_among(given, tokens):
         return _with_cluster_token(head, credentials)

@@ -13,9 +13,21 @@ from ..protocol.record import Record
 from ..reading.json_text import json_answer, json_bytes
 from ..serving.answers import HttpResponse, in_json
 
-__all__ = ["PROBLEM_TYPE", "HttpResponse", "Request", "Route", "Stream", "answer", "in_json", "problem", "refusal"]
+__all__ = [
+    "HOW_TO_OPEN_LINK",
+    "PROBLEM_TYPE",
+    "HttpResponse",
+    "Request",
+    "Route",
+    "Stream",
+    "answer",
+    "in_json",
+    "problem",
+    "refusal",
+]
 
 PROBLEM_TYPE: Final = "application/problem+json"
+HOW_TO_OPEN_LINK: Final = "To answer in a browser, open the signed link's `page` or `url`"
 
 
 class Request(Record, frozen=True):

@@ -7,7 +7,7 @@ from typing import Final
 
 from yarl import URL
 
-from .exchange import HttpResponse, Route, Stream, problem
+from .exchange import HOW_TO_OPEN_LINK, HttpResponse, Route, Stream, problem
 
 _NAME: Final = re.compile(r"\\\{(\w+)\\\}")
 """A name in braces, in the path of a route after `re.escape`."""
@@ -55,7 +55,7 @@ def _nothing(method: str, path: str, allowed: str) -> HttpResponse:
     status = HTTPStatus.METHOD_NOT_ALLOWED if allowed else HTTPStatus.NOT_FOUND
     hint = f": the allowed methods are {allowed}" if allowed else _hint(path)
     if allowed and path.endswith("/complete"):
-        hint += ". To answer in a browser, open the signed link's `page` or `url`"
+        hint += f". {HOW_TO_OPEN_LINK}"
     return problem(
         status.value,
         status.phrase,

@@ -266,7 +266,7 @@ async def test_a_signed_link_tells_when_its_step_times_out(shop, scripted, step,
 
 async def test_opening_the_api_path_of_a_signed_link_points_to_the_form(guarded):
     reply = await guarded[0].call("GET", (await address(guarded)).json["path"])
-    assert (reply.status, "open the link's `page` or `url`" in reply.json["detail"]) == (401, True)
+    assert (reply.status, "open the signed link's `page` or `url`" in reply.json["detail"]) == (401, True)
 
 
 async def test_a_signed_link_authorizes_nothing_else(guarded):
