@@ -489,9 +489,15 @@ def test_status_fails_without_a_majority(tmp_path: Path) -> None:
     data = tmp_path / "c"
     outlast("up", "--data", data, "--detach")
     try:
+        urls = {
+            node["id"]: node["url"] for node in json.loads(outlast("status", "--json", "--data", data).stdout)["nodes"]
+        }
         # The second time the other two still have to elect one.
-        _, last = (json.loads(outlast("kill", "leader", "--json", "--data", data).stdout)["id"] for _ in range(2))
+        first, last = (json.loads(outlast("kill", "leader", "--json", "--data", data).stdout)["id"] for _ in range(2))
         assert "2 of 3 nodes are needed" in outlast("status", "--data", data, status=1).stderr
+        (survivor,) = {"n1", "n2", "n3"} - {first, last}
+        remote = outlast("status", "--url", urls[survivor], status=1).stderr
+        assert f"{survivor} has no leader, and cannot reach {', '.join(sorted((first, last)))}" in remote
         # It returns although there is no majority until it has joined.
         outlast("start", last, "--data", data)
     finally:

@@ -26,8 +26,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 NODES = ("n1", "n2", "n3")
 
 
-async def outlast(*words: object, status: int = 0) -> Any:
-    """What a command of ours says: JSON, or else its complaint."""
+async def outlast(*words: object, status: int = 0, warning: str = "") -> Any:
+    """Runs a command, which must print `warning` on stderr. Returns its JSON output, or else its error message."""
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-m",
@@ -39,6 +39,7 @@ async def outlast(*words: object, status: int = 0) -> Any:
     )
     out, err = await process.communicate()
     assert process.returncode == status, err.decode()
+    assert warning in err.decode()
     return json.loads(out) if out else err.decode()
 
 
@@ -187,7 +188,7 @@ async def test_event_deliveries_that_a_restore_marked_are_acknowledged_together(
                     found[txn["branches"][0]["participant"]].append(txn["gid"])
                 return found
 
-            await outlast("restore", file, *there)
+            await outlast("restore", file, *there, warning="keys that were first used after the backup are lost")
             deliveries, own_sagas = (await marked()).values()
             assert (len(deliveries), len(own_sagas)) == (2, 2)
 
