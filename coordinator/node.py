@@ -15,6 +15,7 @@ from .http.listening import server
 from .http.relay import Relay
 from .http.routes.kill_on_request import Trial
 from .http.routes.route_group import Parts
+from .leader.certificate_watch import CertificateWatch
 from .leader.delivery.delivery import Delivery
 from .leader.driver import Driver
 from .leader.metrics import Metrics
@@ -60,6 +61,7 @@ class Node:
         self.log = log
         self._metrics = Metrics(config.cluster)
         self._metrics.registry.register(CertificateExpiry(tls.expiry))
+        self._certificates = CertificateWatch(tls.expiry, log)
         self._metrics.reload_failed.set_function(lambda: credentials.reload_failed)
         self.driver = self._driver_type(
             config=config,
@@ -115,12 +117,14 @@ class Node:
             await self._server.start(host, port)
         await self.driver.start()
         self.inquiry.start()
+        self._certificates.start()
         _log.info("node %s of cluster %s listens on %s", self.config.node, self.config.cluster, self.config.me.url)
 
     async def abandon(self) -> None:
         """Release everything after `start` has failed. No client has been promised anything yet."""
         await self._server.stop()
         await self.api.close()
+        await self._certificates.stop()
         await self.name_check.stop()
         await self._databases.stop()
         await self.inquiry.stop()
@@ -136,6 +140,7 @@ class Node:
         # Wait for requests in progress. They are answered when the new leader's decisions reach this node's ledger.
         await self._server.stop()
         await self.api.close()
+        await self._certificates.stop()
         await self.name_check.stop()
         await self._databases.stop()
         await self.inquiry.stop()

@@ -43,6 +43,12 @@ class TryNext(Exception):
         self.led_s = 0.0
         """How long that node was the leader during the request, as far as this node knew."""
 
+    @property
+    def certificate_error(self) -> Exception | None:
+        """Why the node's certificate was rejected, if that was the failure."""
+        cause = self.__cause__
+        return cause.certificate_error if isinstance(cause, aiohttp.ClientConnectorCertificateError) else None
+
 
 class Forwarder:
     """A node's connections to the APIs of the other nodes."""

@@ -164,6 +164,7 @@ class Relay:
         passed_on = PASSED_ON in request.headers
         deadline_s = began_s + (PASSED_ON_PATIENCE_S if passed_on else LEADER_PATIENCE_S)
         led_s, again_s, perhaps_done = 0.0, _ASK_AGAIN_S, False
+        distrust = ""
         while True:
             if isinstance(failed, OutcomeUnknown):
                 if not (repeatable and failed.repeatable):
@@ -178,6 +179,8 @@ class Relay:
                     deadline_s += error.led_s
                     led_s += error.led_s
                     perhaps_done = perhaps_done or error.perhaps_done
+                    why = error.certificate_error
+                    distrust = f"; the certificate of {leader} could not be verified ({why})" if why else ""
                 else:
                     if perhaps_done and request.method != "GET" and _was_not_looked_at(answer):
                         raise OutcomeUnknown(
@@ -194,7 +197,7 @@ class Relay:
                         "and there is no leader now; the request may have taken effect. "
                         f"{advice}"
                     )
-                raise self._no_leader() if isinstance(failed, NotLeader) else failed
+                raise self._no_leader(distrust) if isinstance(failed, NotLeader) else failed
             await self._waiters.leadership_changed(min(left_s, _LOOK_ANYHOW_S if leader is None else again_s))
             if leader is not None:  # the leader may be this node, if its log did not accept the request
                 again_s = min(2 * again_s, _LOOK_ANYHOW_S)
@@ -203,13 +206,15 @@ class Relay:
             except _NOT_HERE as error:
                 failed = error
 
-    def _no_leader(self) -> NoLeader:
+    def _no_leader(self, distrust: str) -> NoLeader:
+        """distrust: the clause that reports a rejected certificate, or an empty string."""
         missing = {peer.id for peer in self._config.nodes} - self._log.reachable() - {self._config.node}
         why = f"; not connected: {', '.join(sorted(missing))}" if missing else ""
         if missing and self._config.node in self._log.joining():
             why += ". A new cluster starts only when all its nodes are running"
         return NoLeader(
-            f"there is no leader, or this node cannot reach it{why}. This attempt had no effect, and can be retried"
+            f"there is no leader, or this node cannot reach it{distrust}{why}. This attempt had no effect, and can be "
+            "retried"
         )
 
     async def _pass_on(

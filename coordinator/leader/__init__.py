@@ -33,6 +33,7 @@ moment.
     housekeeping    periodic work, such as expiring old transactions
     leader_time     the timestamps of the leader's commands
     clock_skew      finds nodes whose wall clock is wrong
+    certificate_watch   reports expired certificates, and then transfers leadership
 
     waiting         what an unfinished transaction is waiting for
     metrics         the Prometheus metrics
