@@ -253,7 +253,11 @@ def _explain(arguments: argparse.Namespace, made: _Made) -> None:
             shared += "".join(
                 f", {path.name}" for path in [folder / CALLERS_FILE, *sorted(folder.glob("participant-*.token"))]
             )
-        print(f"\nCopy {shared} and the node's own .pem and .key to each node's machine. Then run:")
+        if arguments.renew and arguments.node and not made.is_new:
+            print("\nFor a running node, copy only its new .pem and .key to its machine, and send the node SIGHUP.")
+            print(f"For a new machine, also copy {shared} from a running node. Then run:")
+        else:
+            print(f"\nCopy {shared} and the node's own .pem and .key to each node's machine. Then run:")
         print(f"  OUTLAST_NODE={nodes[0]} outlast node --config node.toml")
     if arguments.add_node:
         print(

@@ -32,10 +32,14 @@ def claim(config: NodeConfig) -> None:
             _write(file, config.generation)
         return
     if (found or 1) != config.generation:
+        advice = (
+            f"The configuration is outdated: set `generation = {found}` in it, and keep the data directory"
+            if (found or 1) > config.generation
+            else "Move the old data directory aside, and start the node with an empty one"
+        )
         raise CannotStart(
             f"{config.data} belongs to generation {found or 1} of the cluster {config.cluster}, but this node is "
-            f"configured for generation {config.generation}. Move the old data directory aside, and start the node "
-            "with an empty one (`outlast help OPERATIONS`)"
+            f"configured for generation {config.generation}. {advice} (`outlast help OPERATIONS`)"
         )
 
 

@@ -104,6 +104,10 @@ def _check(path: Path, what: str, now: datetime) -> None:
     except Unusable as error:
         raise SettingsError(f"{what}: {error}") from error
     begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    if not begins <= now < ends:
-        raise SettingsError(f"{what}: {path} is valid from {begins:%Y-%m-%d} to {ends:%Y-%m-%d %H:%M} UTC, not now")
+    if ends <= now:
+        raise SettingsError(f"{what}: {path} expired on {ends:%Y-%m-%d %H:%M} UTC; replace it with a new certificate")
+    if now < begins:
+        raise SettingsError(
+            f"{what}: {path} is not valid until {begins:%Y-%m-%d %H:%M} UTC; check this machine's clock"
+        )
     warn_of_end(certificate, path, what, now)

@@ -183,7 +183,9 @@ def test_the_command_creates_certificates_and_explains_where_to_copy_them(
     assert "client_ca" in said
     left = parsed(folder / "client-bob.pem").not_valid_after_utc - datetime.now(UTC)
     assert timedelta(days=6) < left <= timedelta(days=7)
-    assert "created or replaced" in run(capsys, folder, "--node", "n1=host1", "--renew")
+    said = run(capsys, folder, "--node", "n1=host1", "--renew")
+    assert "created or replaced" in said
+    assert "copy only its new .pem and .key to its machine, and send the node SIGHUP" in said
     run(capsys, folder, "--add-node", "n3=host3", "--renew")
     assert (folder / "node.toml").read_text().count('id = "n3"\napi = "host3:7001"') == 1
 
@@ -570,7 +572,7 @@ def test_a_participants_files_are_checked(tmp_path: Path, pki: Pki) -> None:
     for changed, says in (
         ({"certificate": tmp_path / "none"}, "certificate: .* cannot be read"),
         ({"certificate": junk}, "certificate: .* no certificate"),
-        ({"certificate": expired.certificate, "key": expired.key}, "valid from .* not now"),
+        ({"certificate": expired.certificate, "key": expired.key}, "expired on .* UTC"),
         ({"key": tmp_path / "none"}, "key: .* cannot be read"),
         ({"key": junk}, "key: .* does not match"),
         ({"key": pki.node("n1").key}, "key: .* does not match"),
