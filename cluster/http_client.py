@@ -35,6 +35,9 @@ _LEAST_TRY_S: Final = 0.1
 _PROBE_S: Final = 1.0
 """How long to wait for a TLS handshake that only tests whether the server speaks TLS."""
 
+_EXPIRED: Final = 10
+"""OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED."""
+
 _EARLIER_TRY: Final = "an earlier attempt has an unknown result and may have taken effect"
 
 _RNG: Final = random.Random()  # noqa: S311  # jitter, not cryptography
@@ -46,6 +49,10 @@ class Unreachable(Exception):
 
 class Unverified(Unreachable):
     """The server could not prove its identity. No request was sent, and retrying will not help."""
+
+
+class BadCertificate(Unverified):
+    """The server's certificate was rejected. Another node may have a valid one."""
 
 
 class OtherScheme(Unverified):
@@ -224,7 +231,7 @@ class Caller:
         The backoff grows to one second, so that many callers cannot keep a node from starting. A 429 applies to the
         whole cluster: no node is called before its `Retry-After`, and none at all if that is past the deadline. A
         rejection that follows an attempt with an unknown result raises `Unreachable`, because the earlier attempt may
-        have taken effect.
+        have taken effect. A node with an invalid certificate is skipped, unless it is the last one.
 
         within_s: the total timeout.
         try_s: the timeout of one attempt.
@@ -235,14 +242,19 @@ class Caller:
         perhaps_heard = perhaps_done = False
         changes = method not in ("GET", "HEAD")
         said = ""
-        while self.urls:
+        urls = list(self.urls)
+        while urls:
             left_s = deadline_s - time.monotonic()
             if left_s <= (_LEAST_TRY_S if tries or refusals else 0.0):
                 break
-            url = self.urls[tries % len(self.urls)]
+            url = urls[tries % len(urls)]
             try:
                 last = await self.once(method, url + path, body=body, headers=headers, within_s=min(try_s, left_s))
             except Unverified as error:
+                if isinstance(error, BadCertificate) and len(urls) > 1:
+                    last = error
+                    urls.remove(url)
+                    continue
                 if perhaps_done:
                     raise Unreachable(f"{_EARLIER_TRY}; then: {error}") from error
                 raise
@@ -265,7 +277,7 @@ class Caller:
                     continue
             # Try the next node immediately, and back off only after a whole round without a response.
             tries += 1
-            rounds, turn = divmod(tries, len(self.urls))
+            rounds, turn = divmod(tries, len(urls))
             if turn == 0:
                 pause_s = min(_LONGEST_PAUSE_S, backoff_s(_RNG, rounds))
                 await asyncio.sleep(max(0.0, min(pause_s, deadline_s - time.monotonic())))
@@ -308,8 +320,12 @@ def _unreachable(url: str, error: Exception, silence: str) -> Unreachable:
             return Unreachable(f"{url} {silence}")
         case aiohttp.ClientConnectorCertificateError():
             why = error.certificate_error
-            options = "specify the CA to trust: --ca for nodes, --participant-ca for participants"
-            return Unverified(f"the certificate of {url} could not be verified ({why}); {options}")
+            advice = (
+                "replace the expired certificate, and send the server SIGHUP (`outlast help SECURITY`)"
+                if getattr(why, "verify_code", None) == _EXPIRED
+                else "specify the CA to trust: --ca for nodes, --participant-ca for participants"
+            )
+            return BadCertificate(f"the certificate of {url} could not be verified ({why}); {advice}")
         case aiohttp.ClientConnectorError():
             return NotConnected(f"{url} cannot be reached: {why_unanswered(error)}")
         case _:

@@ -15,7 +15,7 @@ from outlast.coordinator.ledger.backup_file import CopyBroken, CopyHeader, CopyR
 from outlast.participants.cli.argument_types import a_path
 
 from ..atomic_files import place
-from ..http_client import ApiResponse, Caller, NotConnected, Unreachable, Unverified
+from ..http_client import ApiResponse, BadCertificate, Caller, NotConnected, Unreachable, Unverified
 from ..local.process import ProcessTrouble
 from ..response_checks import reconciliation
 from .nodes import add_nodes, with_nodes
@@ -60,8 +60,10 @@ async def _backup(arguments: argparse.Namespace, caller: Caller) -> int:
     for url in caller.urls:
         try:
             found = await _fetch(caller, url, file)
-        except Unverified:
-            raise
+        except Unverified as error:
+            if not isinstance(error, BadCertificate) or url == caller.urls[-1]:
+                raise
+            continue
         except (Unreachable, CopyBroken) as error:
             last = error if isinstance(error, Unreachable) else Unreachable(f"{url}: {error}")
             continue
@@ -239,6 +241,7 @@ async def upload_backup(
     reachable.
     """
     deadline_s = time.monotonic() + within_s
+    distrusted = set[str]()
     while True:
         last: ApiResponse | NotConnected = NotConnected("no node is configured")
         for url in caller.urls:
@@ -248,6 +251,11 @@ async def upload_backup(
                 )
             except NotConnected as error:
                 last = error
+                continue
+            except BadCertificate:
+                distrusted.add(url)
+                if distrusted.issuperset(caller.urls):
+                    raise
                 continue
             if last.status != 503 or (_is_unknown(last) and not await _is_fresh(caller)):
                 return last
@@ -314,7 +322,7 @@ def status_lines(found: dict[str, Any]) -> Iterator[str]:
         yield "this cluster is waiting for a backup to be restored: outlast restore FILE"
         return
     if not found["open"]:
-        yield f"nothing is left to reconcile; the current leader's results: {settled}"
+        yield "nothing is left to reconcile" + (f"; reconciled: {settled}" if any(found["settled"].values()) else "")
         return
     yield (
         f"reconciling: {found['undecided']} undecided, {found['prepared']} prepared at participants; so far: {settled}"

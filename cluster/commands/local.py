@@ -256,6 +256,9 @@ def _alive(cluster: LocalCluster) -> set[str]:
 # ------------------------------------------------------------------------------------------------ status
 
 
+_TRY_AGAIN: Final = "try again in a second. If the problem persists, run `outlast doctor`"
+
+
 def status_arguments(command: argparse.ArgumentParser) -> None:
     """Adds the arguments of `outlast status`."""
     command.set_defaults(run=status, only_shows=True)
@@ -315,7 +318,7 @@ def _why_not_ready(says: dict[str, Any]) -> str:
             f"{says['node']} has no leader, and cannot reach {', '.join(unreachable)}. Start the nodes that are down, "
             "or repair the network"
         )
-    return f"{says['node']} is not ready yet; try again in a second"
+    return f"{says['node']} is not ready yet; {_TRY_AGAIN}"
 
 
 async def _ready_view(caller: Caller) -> dict[str, Any] | None:
@@ -338,7 +341,9 @@ async def _add_behind(says: dict[str, Any], caller: Caller) -> None:
 
 
 def _show_summary(says: dict[str, Any]) -> None:
-    """Print the number of voters, except in the usual case: an odd number of nodes that are all voters."""
+    """Print an unfinished restore, and the number of voters unless all of an odd number of nodes are voters."""
+    if says.get("reconciling"):
+        print("  a restore is unfinished, or has not begun; see `outlast restore --status`")
     if len(voters(says)) < len(says["nodes"]) or len(says["nodes"]) % 2 == 0:
         print(f"  {summary(says)}")
 
@@ -428,7 +433,7 @@ def _judge(cluster: LocalCluster, members: list[str], leader: Leader | None, dat
         down = next(node for node in members if node not in running)
         hint = f"start one with `outlast start {down} --data {shlex.quote(str(data))}`"
         return complain(f"{needed} of {len(members)} nodes are needed, but only {len(running)} running; {hint}", FAILED)
-    return OK if leader is not None else complain("there is no leader yet; try again in a second", FAILED)
+    return OK if leader is not None else complain(f"there is no leader yet; {_TRY_AGAIN}", FAILED)
 
 
 async def _leader(cluster: LocalCluster, wait_s: float) -> Leader | None:

@@ -23,6 +23,7 @@ _PATIENCE_S: Final = 10.0
 """Long enough for an election, and for a newly started node to connect."""
 
 _LOOK_S: Final = 0.1
+_LOOK_SLOWLY_S: Final = 1.0
 
 _TELL_S: Final = 1.0
 """After this long, the command prints what it is waiting for."""
@@ -97,11 +98,19 @@ async def _change(
                 answer, f"; the voters are now {', '.join(voters(cluster))}; run the same command again to continue"
             )
         cluster = _checked(answer)
+        if method == "PUT" and (why := _awaited_rejoin(cluster, node)):
+            return complain(f"{node} is listed as a voter, but cannot vote: {why}", FAILED)
         _say(arguments, f"{node} {done}")
     _say(arguments, summary(cluster))
     if arguments.json:
         print_json(cluster)
     return OK
+
+
+def _awaited_rejoin(cluster: _Cluster, node: str) -> str | None:
+    """The explanation of the leader if `node` has lost its disk, and is waiting for permission to rejoin."""
+    rows = (row for row in cluster["nodes"] if row["id"] == node and row.get("role") == "joining")
+    return next((row.get("trouble") for row in rows), None)
 
 
 async def _rejoin(arguments: argparse.Namespace, caller: Caller) -> int:
@@ -112,7 +121,7 @@ async def _rejoin(arguments: argparse.Namespace, caller: Caller) -> int:
             return says.get("trouble") or f"{says['node']} is catching up"
         return (
             f"{says['node']} needs a leader: a majority of the voters must be running, and its configuration "
-            "must list them all"
+            "must list them all. If a majority has lost its disks, use `outlast recover` instead"
         )
 
     for node in _named(arguments):
@@ -122,7 +131,7 @@ async def _rejoin(arguments: argparse.Namespace, caller: Caller) -> int:
             return complain(says["trouble"], FAILED)
         if joining(says):
             return complain(f"{joining(says)}; the rejoin continues in the background, see `outlast status`", UNKNOWN)
-        _say(arguments, f"{node} has its log, and is a {'voter' if node in voters(says) else 'learner'}")
+        _say(arguments, f"{node} is up to date, and is a {'voter' if node in voters(says) else 'learner'}")
     if arguments.json:
         print_json(says)
     return OK
@@ -151,7 +160,8 @@ async def _repeat(
         if why not in said and now_s > began_s + _TELL_S:
             said.add(why)
             _say(arguments, f"waiting: {why}")
-        await asyncio.sleep(_LOOK_S)
+        # Each request adds a line to the audit log, so a long wait must not poll quickly.
+        await asyncio.sleep(_LOOK_S if now_s < began_s + _TELL_S else _LOOK_SLOWLY_S)
 
 
 async def _of_leader(caller: Caller) -> _Cluster:
@@ -178,10 +188,15 @@ def summary(cluster: _Cluster) -> str:
     count, listed = len(voters(cluster)), len(cluster["nodes"])
     who = f"{count} of {listed} nodes are voters" if count < listed else f"all {count} nodes are voters"
     members = [row for row in cluster["nodes"] if row.get("counts", True)]
-    if away := [row["id"] for row in members if not row.get("reachable", True) or row.get("role") == "joining"]:
-        return f"{who}; without {', '.join(away)}, {max(0, (count - 1) // 2 - len(away))} more may fail"
-    even = "" if count % 2 else f", as with {count - 1}: add or remove one more"
-    return f"{who}; {(count - 1) // 2} may fail{even}" if count > 1 else "the only node is a voter"
+    away = [row["id"] for row in members if not row.get("reachable", True) or row.get("role") == "joining"]
+    spare = (count - 1) // 2 - len(away)
+    if away:
+        unavailable = f"{who}; {', '.join(away)} {'is' if len(away) == 1 else 'are'} unavailable"
+        if spare < 0:
+            return f"{unavailable}, so there is no majority"
+        return f"{unavailable}, so {spare or 'no'} other voter{'s' if spare > 1 else ''} may fail"
+    even = "" if count % 2 else f". {count} voters tolerate no more failures than {count - 1}, so add or remove a node"
+    return f"{who}; {spare} may fail{even}" if count > 1 else "the only node is a voter"
 
 
 def role_name(role: str | None) -> str | None:

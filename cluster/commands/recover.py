@@ -3,33 +3,42 @@
 import argparse
 import asyncio
 import time
+from http import HTTPStatus
 from pathlib import Path
 from shlex import quote
-from typing import Any
+from typing import Any, Final
 
-from outlast.coordinator.config import NodeConfig
+from outlast.coordinator.config import ConfigError, NodeConfig
 from outlast.coordinator.ledger.backup_file import CopyHeader
 from outlast.participants.cli.argument_types import a_path
 
-from ..http_client import Unreachable
-from ..local.cluster import LocalCluster
+from ..http_client import Caller, Unreachable
+from ..local.cluster import LocalCluster, NotRunning
 from ..local.process import ProcessTrouble
 from .backup import add_wait, await_reconciliation, read_backup, status_lines, upload_backup
 from .lost_majority import Remains, backup_name, choose, examine, note_generation, save_backup, set_aside
 from .options import add_data, add_json, show_examples
 from .terminal import FAILED, OK, UNKNOWN, complain, print_json
 
+_PROBE_S: Final = 2.0
+
 _MAY_BE_LOST = (
     "later entries are missing, and will be reconciled with the participants. A commit that no participant has "
     "applied yet may become an abort, even if a client was told that it committed. Later transactions that have "
-    "already ended everywhere are lost, along with their idempotency keys (`outlast help BACKUP`)"
+    "already ended everywhere are lost, along with their idempotency keys. Open sagas may lose their deadlines "
+    "(`outlast help BACKUP`)"
 )
 
 
 def recover_arguments(command: argparse.ArgumentParser) -> None:
     """Adds the arguments of `outlast recover`."""
     command.set_defaults(run=recover)
-    show_examples(command, "outlast recover                     only show what has survived", "outlast recover --force")
+    show_examples(
+        command,
+        "outlast recover --config node.toml            only show what has survived on this node",
+        "outlast recover --config node.toml --force    recover from this node's data",
+        "outlast recover --force                       recover a cluster that `outlast up` created",
+    )
     command.add_argument(
         "--force", action="store_true", help="perform the recovery; old directories are renamed, not deleted"
     )
@@ -90,7 +99,13 @@ def _only_said(arguments: argparse.Namespace, report: dict[str, Any]) -> int:
 
 
 async def _recover_local(arguments: argparse.Namespace) -> int:
-    cluster = LocalCluster.open(arguments.data)
+    try:
+        cluster = LocalCluster.open(arguments.data)
+    except NotRunning as error:
+        raise NotRunning(
+            f"there is no cluster in {arguments.data}; specify its directory with --data, or a node's TOML file with "
+            "--config"
+        ) from error
     if cluster.running:
         raise ProcessTrouble(
             f"still running: {', '.join(cluster.running)}. Stop these nodes with `outlast kill` before recovering or, "
@@ -163,7 +178,14 @@ def _recover_one(arguments: argparse.Namespace) -> int:
     remains = examine(config)
     chosen = choose([remains], len(config.nodes))
     _tell(arguments, [remains], chosen)
+    working = asyncio.run(_working_nodes(config))
     report = _report([remains], chosen)
+    if working:
+        complain(
+            f"warning: the cluster still has a leader, according to {', '.join(working)}. It has lost no data, so it "
+            "needs no recovery. If this node has lost its data, let it rejoin instead (`outlast help OPERATIONS`)",
+            OK,
+        )
     if not arguments.force:
         return _only_said(arguments, report)
     now_ms = time.time_ns() // 1_000_000
@@ -174,8 +196,11 @@ def _recover_one(arguments: argparse.Namespace) -> int:
     generation = config.generation + 1
     nodes = ", ".join(peer.id for peer in config.nodes)
     steps = [
-        f"In the TOML files of all nodes ({nodes}), set: generation = {generation}",
-        "Remove the [[nodes]] entries of nodes that are permanently gone: every listed node becomes a voter",
+        f"In the TOML files of all nodes ({nodes}), and in any master copy, set: generation = {generation}",
+        (
+            "If a machine is permanently gone, put the address of its replacement in its [[nodes]] entry, or remove "
+            "the entry. Every listed node becomes a voter. Keep at least three: a single node cannot add others later"
+        ),
         "On every other machine, stop the node and rename its data directory, if it has one; delete nothing",
         "Start every node with an empty data directory; the new cluster forms once all of them are running",
         f"outlast restore {file} --url {config.me.url}",
@@ -184,7 +209,31 @@ def _recover_one(arguments: argparse.Namespace) -> int:
         print_json({**report, "copy": str(file), "generation": generation, "aside": str(aside), "steps": steps})
         return OK
     print(f"saved to {file}: {header.transactions} transactions, {header.undecided} undecided")
-    print(f"{config.data} is {aside.name if aside else 'gone'} now. Remaining steps:")
+    if aside is not None:
+        print(f"{config.data} was renamed to {aside.name}")
+    print("Remaining steps:")
     for number, step in enumerate(steps, start=1):
         print(f"  {number}. {step}")
+    if working and aside is not None:
+        complain(f"to cancel this recovery, skip the steps, rename {aside} back, and start the node", OK)
     return OK
+
+
+async def _working_nodes(config: NodeConfig) -> list[str]:
+    """The other nodes that have a leader. A node that cannot be asked does not count, since most are gone here."""
+
+    async def is_ready(caller: Caller, url: str) -> bool:
+        try:
+            return (await caller.once("GET", f"{url}/readyz", within_s=_PROBE_S)).status == HTTPStatus.OK
+        except Unreachable:
+            return False
+
+    others = [peer for peer in config.nodes if peer.id != config.node]
+    try:
+        caller = Caller(ca=None if config.tls is None else config.tls.trusted)
+    except ConfigError as error:
+        complain(f"warning: cannot check whether the other nodes still have a leader: {error}", OK)
+        return []
+    async with caller:
+        ready = await asyncio.gather(*(is_ready(caller, peer.url) for peer in others))
+    return [peer.id for peer, answer in zip(others, ready, strict=True) if answer]

@@ -11,7 +11,7 @@ from outlast.coordinator.leader.clock_skew import wrong_clocks
 from outlast.coordinator.levels import OLDEST, PROTOCOL_LEVELS
 from outlast.coordinator.protocol.causes import cause_in
 
-from ..http_client import ApiResponse, Caller, Unreachable
+from ..http_client import ApiResponse, BadCertificate, Caller, Unreachable
 from ..local.moved_participant import rename_warning
 from ..response_checks import NODE, PAGE, PARTICIPANTS, TRANSACTION, Shape, awaited, fits
 from . import expiry, mix_ups
@@ -49,6 +49,7 @@ class NodeFacts:
     url: str
     says: dict[str, Any] | None = None
     trouble: str | None = None
+    has_bad_certificate: bool = False
 
 
 @dataclass(slots=True, kw_only=True)
@@ -109,7 +110,7 @@ async def look(caller: Caller) -> ClusterFacts:
         try:
             answer = await caller.once("GET", f"{url}/v1/cluster", within_s=_PATIENCE_S)
         except Unreachable as error:
-            node.trouble = str(error)
+            node.trouble, node.has_bad_certificate = str(error), isinstance(error, BadCertificate)
         else:
             if answer.status == 200 and fits(answer.body, NODE):
                 node.says = answer.body
@@ -285,7 +286,13 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
             Severity.CRITICAL,
             "no_leader",
             f"there is no leader, so no transaction can be decided: {answering} of {size} nodes answer, and {needed}",
-            "start the nodes that are down (outlast start, or your supervisor), or repair their network",
+            (
+                f"{', '.join(empty)} started without data, and too few other voters remain for a rejoin. If "
+                "their data directories still exist, restart the nodes with them. Otherwise, run `outlast recover` on "
+                "a node that has its data (`outlast help BACKUP`)"
+            )
+            if (empty := _majority_without_data(facts))
+            else "start the nodes that are down (outlast start, or your supervisor), or repair their network",
         )
     led = (row for says in said if says["node"] == facts.leader for row in says["nodes"])
     cut_off = {row["id"] for row in led if not row.get("reachable", True)}
@@ -298,7 +305,7 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
                     Severity.WARNING,
                     "node_cut_off",
                     "the leader cannot reach this node",
-                    "check the node's log: its network, its certificate or its `secret` may be wrong",
+                    "check the node's log: its network, its certificate, its `secret` or its `generation` may be wrong",
                 )
             continue
         yield finding(
@@ -306,14 +313,7 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
             Severity.WARNING,
             "node_down",
             f"the node does not answer: {node.trouble}; the cluster needs {majority} of its {size} nodes",
-            (
-                "the node is a learner: if it is permanently gone, remove its [[nodes]] entry from the configuration "
-                "files"
-            )
-            if node.url in learners
-            else (
-                "restart the node with its data; if its disk is lost, start it empty and run `outlast members rejoin`"
-            ),
+            _remedy_for_silence(node, is_learner=node.url in learners),
         )
     yield from _clocks(said)
     yield from _levels(said)
@@ -328,6 +328,27 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
             "participants to find transactions that the backup lacks",
             "see what the restore is waiting for: outlast restore --status (`outlast help BACKUP`)",
         )
+
+
+def _remedy_for_silence(node: NodeFacts, *, is_learner: bool) -> str:
+    if node.has_bad_certificate:
+        return "the node is running: replace its certificate and send it SIGHUP, or correct --ca"
+    if is_learner:
+        return (
+            "the node is a learner: if it is permanently gone, remove its [[nodes]] entry from the configuration files"
+        )
+    return "restart the node with its data; if its disk is lost, start it empty and run `outlast members rejoin`"
+
+
+def _majority_without_data(facts: ClusterFacts) -> list[str]:
+    """The voters that are empty, if the others are too few to elect a leader. Empty for a cluster that is new."""
+    said = [node.says for node in facts.nodes if node.says is not None]
+    survivor = next((says for says in said if says["role"] != "joining"), None)
+    if survivor is None or not survivor.get("epoch"):
+        return []
+    voters = {row["id"] for row in survivor["nodes"] if row.get("counts", True)}
+    empty = sorted(voters.intersection(says["node"] for says in said if says["role"] == "joining"))
+    return empty if len(voters) - len(empty) <= len(voters) // 2 else []
 
 
 def _node(says: Mapping[str, Any]) -> Iterable[Finding]:
@@ -357,7 +378,7 @@ def _node(says: Mapping[str, Any]) -> Iterable[Finding]:
             Severity.WARNING,
             "node_joining",
             "the node started without a log, and is not a voter until it has caught up",
-            "wait; the node's log shows its progress",
+            "wait; the node's log shows its progress" if says["leader"] else "the node needs a leader to catch up",
         )
 
 
@@ -549,13 +570,18 @@ def restart(facts: ClusterFacts) -> Restart:
     """Whether restarting a coordinator would help. It rarely does, since a restarted node retries the same work."""
     answering = [node for node in facts.nodes if node.says is not None]
     if facts.leader is None:
+        if empty := _majority_without_data(facts):
+            return Restart(helps=False, why=f"no leader can be elected without the data of {', '.join(empty)}")
         if len(answering) < len(facts.nodes):
             missing = ", ".join(node.url for node in facts.nodes if node.says is None)
             why = f"there is no leader, so start the nodes that are down ({missing}). Leave the other nodes running"
             return Restart(helps=True, why=why)
         return Restart(helps=False, why="there is no leader although all nodes answer: they cannot reach each other")
     if facts.unfinished is None:
-        return Restart(helps=False, why=f"there is a leader, but it did not list its transactions: {facts.trouble}")
+        if not any(node.says and node.says["node"] == facts.leader for node in facts.nodes):
+            why = f"the leader {facts.leader} does not answer. If you stop it, another node takes over"
+            return Restart(helps=True, why=why)
+        return Restart(helps=False, why=f"the leader is running, but listing its transactions failed: {facts.trouble}")
     if not facts.unfinished:
         return Restart(helps=False, why="nothing is in flight")
     decided = [txn for txn in facts.unfinished if txn["decision"] is not None]

@@ -29,6 +29,7 @@ from outlast.cluster.commands import backup as copies
 from outlast.cluster.commands import doctor, lost_majority, nodes, tx
 from outlast.cluster.http_client import ApiResponse, Caller
 from outlast.cluster.lab.virtual.disk import SimulatedDisk
+from outlast.cluster.local.ports import free_ports
 from outlast.cluster.local.process import ProcessTrouble
 from outlast.cluster.replication.offline import read_committed
 from outlast.cluster.replication.raft.snapshot import Snapshots
@@ -219,6 +220,8 @@ def test_a_backup_is_shown_and_sent_or_refused(copy: tuple[bytes, bool]) -> None
 
 # ------------------------------------------------------------------------------------------------ what a node has left
 
+# `outlast recover` asks the other nodes, so their ports must not be those of a cluster that runs on this machine.
+UNUSED_PORTS = free_ports(2)
 TOML = f"""cluster = "{CLUSTER}"
 node = "n1"
 data = "data"
@@ -226,8 +229,8 @@ secret = "0123456789abcdef"
 generation = 2
 nodes = [
   {{ id = "n1", api = "127.0.0.1:7001", raft = "127.0.0.1:8001" }},
-  {{ id = "n2", api = "127.0.0.1:7002", raft = "127.0.0.1:8002" }},
-  {{ id = "n3", api = "127.0.0.1:7003", raft = "127.0.0.1:8003" }},
+  {{ id = "n2", api = "127.0.0.1:{UNUSED_PORTS[0]}", raft = "127.0.0.1:8002" }},
+  {{ id = "n3", api = "127.0.0.1:{UNUSED_PORTS[1]}", raft = "127.0.0.1:8003" }},
 ]
 """
 SNAPSHOT_AT = 8

@@ -169,7 +169,7 @@ def test_the_manual_deploys_and_operates_a_cluster(tmp_path: Path, stack: ExitSt
     (rejoin,) = blocks("Replace a lost disk", page=OPERATIONS)
     wait_until(lambda: rejoin.strip() in lost.log.read_text(), "it says what to do")
     assert rejoin.strip() in desk.type("outlast status")
-    assert "n2 has its log, and is a voter" in desk.type(rejoin)
+    assert "n2 is up to date, and is a voter" in desk.type(rejoin)
     deployment.goes_on()
 
     shown = "openssl s_client -connect host1:7001 </dev/null 2>/dev/null | openssl x509 -noout -serial"

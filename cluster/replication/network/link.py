@@ -116,7 +116,7 @@ class Link(asyncio.Protocol):
             return
         self._vouched = self._owner.vouched(made)
         if not self._vouched or (self.peer is not None and self.peer not in self._vouched):
-            self.drop(f"its certificate does not belong to {self.peer or 'a peer'}")
+            self.drop(f"its certificate does not belong to {self.peer or 'any node in the loaded [[nodes]] list'}")
             return
         _set_options(made.get_extra_info("socket"), self._settings.unanswered_timeout_s)
         self._deadline = asyncio.get_running_loop().call_later(

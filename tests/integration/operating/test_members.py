@@ -152,7 +152,8 @@ async def test_invalid_member_commands_change_nothing(tmp_path: Path) -> None:
         await refused(f"no connection to {lost}: .* start it with an empty data directory", "rejoin", lost, *here)
         with pytest.raises(ProcessTrouble, match=f"outlast members rejoin {lost}"):
             await cluster.start_node(lost)
-        assert f"3 of 4 nodes are voters; without {lost}, 0 more may fail" in (await outlast("status", *here)).stdout
+        shown = (await outlast("status", *here)).stdout
+        assert f"3 of 4 nodes are voters; {lost} is unavailable, so no other voter may fail" in shown
         for _ in range(2):
             await until_done(cluster, "rejoin", lost)
         await refused(

@@ -17,6 +17,7 @@ from outlast.cluster.commands.lost_majority import (
     save_backup,
     set_aside,
 )
+from outlast.cluster.local.ports import free_ports
 from outlast.cluster.local.process import ProcessTrouble
 from outlast.cluster.replication.clock import SystemClock
 from outlast.cluster.replication.log import CannotStart, Leadership
@@ -244,12 +245,14 @@ def test_generations_do_not_mix(tmp_path: Path) -> None:
     claim(second)
     (first.data / "log").mkdir()
     (first.data / "log" / "0.segment").write_text("")
-    with pytest.raises(CannotStart, match="to generation 2 of the cluster test, but this node is configured for gen"):
+    with pytest.raises(
+        CannotStart, match=r"to generation 2 of the cluster test, .* set `generation = 2` in it, and keep"
+    ):
         claim(first)
     claim(second)
     (first.data / "generation").unlink()
     claim(first)  # as older software has left it
-    with pytest.raises(CannotStart, match="belongs to generation 1"):
+    with pytest.raises(CannotStart, match=r"belongs to generation 1 .* Move the old data directory aside"):
         claim(second)
     (first.data / "generation").write_text("many")
     with pytest.raises(CannotStart, match="should hold the generation"):
@@ -296,7 +299,9 @@ async def test_recovery_from_the_configuration_of_one_node(
     folders: list[NodeConfig], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "node.toml"
-    file.write_text(TOML)
+    # The command asks the other nodes, so their ports must not be those of a cluster that runs on this machine.
+    second, third = map(str, free_ports(2))
+    file.write_text(TOML.replace(":7002", f":{second}").replace(":7003", f":{third}"))
     folders[0].data.rename(tmp_path / "data")
     words = ["recover", "--config", str(file)]
     assert await asyncio.to_thread(main, words) == 1
