@@ -324,7 +324,9 @@ def _gave_up(
     status, code = (None, None) if answer is None else (answer.status, answer.code)
     if perhaps_done:
         # The last response may say that it had no effect, which covers only that attempt.
-        text = f"{what}; the request's outcome is unknown, because one of its attempts may have taken effect"
+        is_earlier = answer is not None and not may_have_been_done(answer.status, answer.code)
+        which = "an earlier attempt" if is_earlier else "one of its attempts"
+        text = f"{what}; the request's outcome is unknown, because {which} may have taken effect"
         return OutcomeUnknown(text, code=code, status=status, key=key, gid=gid)
     if answer is not None and status == 429:
         retry_after_s = answer.retry_after_s if answer.retry_after_s is not None else BACKOFF_MAX_S

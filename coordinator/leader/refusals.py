@@ -175,8 +175,8 @@ def other_branches(txn: Transaction) -> Conflict:
 def being_found_out(gid: str) -> NotKnownYet:
     """The error for a transaction in the lost range; see `coordinator.ledger.lost_range`."""
     return NotKnownYet(
-        f"{gid} may have begun after the backup that this cluster was restored from; its outcome is being reconciled "
-        "with the participants, see GET /v1/reconciliation"
+        f"{gid} may have begun or changed after the backup that this cluster was restored from; its outcome is being "
+        "reconciled with the participants, see GET /v1/reconciliation"
     )
 
 

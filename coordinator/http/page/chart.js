@@ -31,7 +31,7 @@ export function latency(spans) {
   ]));
   const last = spans.findLast((span) => span.median_s !== null);
   const half = last ? duration(last.median_s * 1000) : "–";
-  return figure("Time to a decision", half, last ? `95 % within ${duration(last.p95_s * 1000)}` : "no decision yet", bars);
+  return figure("Median time to a decision", half, last ? `95 % within ${duration(last.p95_s * 1000)}` : "no decision yet", bars);
 }
 
 /** A bar between two fractions of the chart's height. */

@@ -37,7 +37,7 @@ function work(cluster, overview) {
   const others = failing ? failing - events : stuck; // `stuck` also counts events, which have their own sentence
   const sagas = sentence(others === 0 ? 0 : stuck, "saga", "stuck") + sentence(events, "event", "failing")
     + sentence(notStuckYet(overview) && others, undecided + undelivered ? "transaction" : "saga", "failing");
-  if (undecided + undelivered === 0) return `No transaction is in flight.${sagas}`;
+  if (undecided + undelivered === 0) return `No ${overview.sagas ? "two-phase commit" : "transaction"} is in flight.${sagas}`;
   const parts = [
     undecided && `${plural(undecided, "transaction")} not decided yet`,
     undelivered && `${plural(undelivered, "decision")} on the way to participants`,

@@ -20,7 +20,7 @@ const FROM_LEADER = {
 const EMPTY = {
   recent: ["No open or recent transactions. If a participant named echo is registered, ",
     make("code", {}, `outlast tx submit --url ${root} --branch echo={}`), " starts one."],
-  "in-flight": "No transaction is in flight.",
+  "in-flight": "No two-phase commit is in flight. This list does not include sagas.",
   aborted: "No retained transaction was aborted.",
   find: "No retained transaction has this text as its gid, or in its key, names, reason, notes, results or "
     + "open steps' payloads. No event has it as its key.",

@@ -247,7 +247,7 @@ let asking = null; // the open token dialog, which is reused when the user retur
 function askForToken(error) {
   asking ??= question({
     title: "This node requires a token",
-    text: [error.code === "unauthorized" ? "Enter your own token, or the one in the file named by token_file." : "That token was rejected.",
+    text: [error.code === "unauthorized" ? "Enter your own token. If the cluster does not use roles, enter the cluster's token." : "That token was rejected.",
       "It is kept for this tab only, and sent to the nodes of this cluster only.",
       "If you followed a link to answer a request, you need no token: the link was cut off. Copy all of it from the message."],
     fields: [field("token", "Token", make("input", { type: "password", autocomplete: "off", required: true }))],

@@ -118,7 +118,10 @@ class SignedLinks(RouteGroup):
         proofs = [await _proof(token, parts["gid"], parts["branch"], until) for token in self._signing_tokens]
         matches = [hmac.compare_digest(given, proof) for proof in proofs]
         if not any(matches):
-            raise WrongAddress("this signed link is incomplete or was altered; nothing was done")
+            raise WrongAddress(
+                "this signed link is incomplete or was altered, or the cluster token that signed it has been replaced; "
+                "nothing was done"
+            )
         if int(until) * 1000 < self._clock.wall_ms():
             raise WrongAddress("this signed link has expired; nothing was done", code="expired_address")
 

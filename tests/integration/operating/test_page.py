@@ -347,7 +347,7 @@ async def test_a_saga_that_is_stuck_is_seen_at_a_glance(tab: Tab, scripted: Scri
         await eventually(lambda: scripted.heard)
         await node.call("POST", f"/v1/transactions/{gid}/abort")
         await tab.go(f"{node.url}/")
-        await tab.sees("No transaction is in flight. 1 saga is stuck.")
+        await tab.sees("No two-phase commit is in flight. 1 saga is stuck.")
         for name in ("Stuck sagas 1", "Needs attention 1"):
             await tab.click(name)
             await tab.sees("bank: the bank is closed")
