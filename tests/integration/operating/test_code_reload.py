@@ -104,6 +104,13 @@ async def test_the_participant_follows_the_code_through_a_syntax_error(tmp_path)
         await ended(last)
 
 
+async def test_a_database_that_had_to_be_created_is_mentioned(tmp_path):
+    project = Project(tmp_path)
+    project.save(STOCK.format(version=1))
+    with project.serving():
+        await project.prints("stock.db did not exist, so it was created as a new database")
+
+
 async def test_nothing_outlives_a_supervisor_that_is_killed(tmp_path):
     project = Project(tmp_path)
     project.save(STOCK.format(version=1))

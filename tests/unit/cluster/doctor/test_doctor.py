@@ -87,7 +87,7 @@ def branch(age_s=100.0, waiters=()):
         ),
         (TransactionStatus(kind=GidStatus.IN_FLIGHT), Severity.WARNING, "not decided yet", f"outlast tx abort {GID}"),
         (
-            TransactionStatus(kind=GidStatus.NOT_SEEN),
+            TransactionStatus(kind=GidStatus.UNKNOWN),
             Severity.WARNING,
             "does not know the transaction",
             "ROLLBACK PREPARED 'g'",
@@ -554,7 +554,7 @@ def test_records_of_steps_are_too_many_only_if_their_sagas_have_ended():
             "find out why its cancel fails",
         ),
         (TransactionStatus(kind=GidStatus.IN_FLIGHT), "the cluster has not decided yet", f"outlast tx show {GID}"),
-        (TransactionStatus(kind=GidStatus.NOT_SEEN), "must be cancelled", "cancels the reservation"),
+        (TransactionStatus(kind=GidStatus.UNKNOWN), "must be cancelled", "cancels the reservation"),
         (TransactionStatus(kind=GidStatus.FORGOTTEN), "has expired", "`outlast help TROUBLESHOOTING`"),
     ],
 )
@@ -572,7 +572,7 @@ def test_an_old_reservation_is_reported(status, says, todo):
     assert found.since is not None
     facts.now = 950.0
     participants.judge(
-        facts, young := Report(), cluster="shop", known={GID: TransactionStatus(kind=GidStatus.NOT_SEEN)}, limit_s=60
+        facts, young := Report(), cluster="shop", known={GID: TransactionStatus(kind=GidStatus.UNKNOWN)}, limit_s=60
     )
     assert young.findings == []
 
@@ -585,7 +585,7 @@ def test_participant_findings_and_an_unresponsive_participant():
     ]
     facts = ParticipantFacts(name="orders", url="http://o", branches=rows, total=2, now=1000.0)
     participants.judge(
-        facts, report, cluster="shop", known={GID: TransactionStatus(kind=GidStatus.NOT_SEEN)}, limit_s=60
+        facts, report, cluster="shop", known={GID: TransactionStatus(kind=GidStatus.UNKNOWN)}, limit_s=60
     )
     assert codes(report) == ["prepared_too_long", "foreign_prepared"]
     wanted = Report()
@@ -704,7 +704,7 @@ def test_the_advice_is_to_kill_the_owning_connection_first():
     facts = MariaDbFacts(where="db", settings=MARIADB, prepared=[OURS], transactions=[trx(1, 42)])
     report = Report()
     mariadb.judge(
-        facts, report, cluster="shop", known={"shop-1-7": TransactionStatus(kind=GidStatus.NOT_SEEN)}, limit_s=60
+        facts, report, cluster="shop", known={"shop-1-7": TransactionStatus(kind=GidStatus.UNKNOWN)}, limit_s=60
     )
     assert "first KILL 42" in report.findings[0].todo
 
