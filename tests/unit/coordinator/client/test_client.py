@@ -110,6 +110,7 @@ def test_importing_the_client_loads_no_node_modules() -> None:
         "outlast.coordinator.reading.references",
         "outlast.coordinator.reading.round_trip",
         "outlast.coordinator.reading.table_models",
+        "outlast.coordinator.reading.web_forms",
         "outlast.coordinator.telemetry",
         "outlast.coordinator.telemetry.tracing",
     }
