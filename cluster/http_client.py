@@ -241,7 +241,7 @@ class Caller:
         tries = refusals = 0
         perhaps_heard = perhaps_done = False
         changes = method not in ("GET", "HEAD")
-        said = ""
+        said = skipped = ""
         urls = list(self.urls)
         while urls:
             left_s = deadline_s - time.monotonic()
@@ -252,7 +252,7 @@ class Caller:
                 last = await self.once(method, url + path, body=body, headers=headers, within_s=min(try_s, left_s))
             except Unverified as error:
                 if isinstance(error, BadCertificate) and len(urls) > 1:
-                    last = error
+                    last, skipped = error, f"; {error}"
                     urls.remove(url)
                     continue
                 if perhaps_done:
@@ -283,6 +283,8 @@ class Caller:
                 await asyncio.sleep(max(0.0, min(pause_s, deadline_s - time.monotonic())))
         if isinstance(last, ApiResponse):
             return _conclusive(last, perhaps_done=perhaps_done)
+        if skipped and not isinstance(last, BadCertificate):
+            last = type(last)(f"{last}{skipped}")  # a wrong CA must not hide behind a node that is down
         if perhaps_heard:
             raise Unreachable(f"{last}{said}") from last
         raise last

@@ -341,10 +341,10 @@ def _remedy_for_silence(node: NodeFacts, *, is_learner: bool) -> str:
 
 
 def _majority_without_data(facts: ClusterFacts) -> list[str]:
-    """The voters that are empty, if the others are too few to elect a leader. Empty for a cluster that is new."""
+    """The voters that started without data, if some other node has data but too few remain to elect a leader."""
     said = [node.says for node in facts.nodes if node.says is not None]
     survivor = next((says for says in said if says["role"] != "joining"), None)
-    if survivor is None or not survivor.get("epoch"):
+    if survivor is None:
         return []
     voters = {row["id"] for row in survivor["nodes"] if row.get("counts", True)}
     empty = sorted(voters.intersection(says["node"] for says in said if says["role"] == "joining"))

@@ -14,7 +14,8 @@ from outlast.cluster.certificates import make_secret
 from outlast.cluster.cli import main
 from outlast.cluster.doctor import cluster, expiry
 from outlast.cluster.doctor.findings import Report
-from outlast.cluster.http_client import Caller
+from outlast.cluster.http_client import Caller, Unreachable
+from outlast.cluster.local.ports import free_ports
 from outlast.coordinator.config import ParticipantFiles
 from outlast.participants.null import NullManager
 from outlast.participants.server import start
@@ -88,6 +89,16 @@ async def test_the_doctor_names_an_expired_certificate_as_the_reason_for_silence
     cluster.judge(facts, report, limit_s=60)
     ((severity, what),) = [(each.severity, each.what) for each in report.findings]
     assert (severity, what.startswith("its certificate expired at")) == ("critical", True)
+
+
+async def test_a_skipped_certificate_is_reported_if_no_other_node_answers(tmp_path: Path) -> None:
+    pki = Pki(tmp_path)
+    context = acceptor(pki.node("n1", now=long_ago(), days=10))
+    server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=context)
+    urls = [f"https://127.0.0.1:{port}" for port in (server.sockets[0].getsockname()[1], *free_ports(1))]
+    async with server, Caller(urls, ca=pki.ca) as caller:
+        with pytest.raises(Unreachable, match=r"cannot be reached.*replace the expired certificate"):
+            await caller.anywhere("GET", "/v1/cluster", within_s=3)
 
 
 @pytest.mark.parametrize(
