@@ -61,7 +61,7 @@ class Node:
         self.log = log
         self._metrics = Metrics(config.cluster)
         self._metrics.registry.register(CertificateExpiry(tls.expiry))
-        self._certificates = CertificateWatch(tls.expiry, log)
+        self._certificates = CertificateWatch(tls, log)
         self._metrics.reload_failed.set_function(lambda: credentials.reload_failed)
         self.driver = self._driver_type(
             config=config,

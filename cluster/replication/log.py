@@ -175,8 +175,11 @@ class ReplicatedLog(Protocol):
         """Why this node cannot participate (a full disk, for example), as text for operators; None if it can."""
         ...
 
-    async def transfer(self) -> bool:
-        """Transfer leadership away from this node. Returns True once another node leads, and False on failure."""
+    async def transfer(self, *, among: frozenset[str] | None = None) -> bool:
+        """Transfer leadership away from this node. Returns True once another node leads, and False on failure.
+
+        among: the nodes that may be chosen as the successor. By default, any voter may.
+        """
         ...
 
     async def stop(self) -> None:

@@ -127,7 +127,7 @@ class MemoryLog:
         """None."""
         return None
 
-    async def transfer(self) -> bool:
+    async def transfer(self, *, among: frozenset[str] | None = None) -> bool:  # noqa: ARG002 - part of the interface
         """False: there is no other node to hand over to."""
         return False
 

@@ -1,37 +1,45 @@
 """Reports certificates that expire while a node runs, and gives up leadership if the API's certificate is one of them.
 
 TLS checks a certificate only during the handshake. A leader with an expired certificate therefore keeps its Raft
-connections and stays the leader, although neither clients nor forwarding nodes can connect to its API any more.
+connections and stays the leader, although neither clients nor forwarding nodes can open new connections to its API.
+
+Certificates that were issued together expire together. The leader therefore transfers leadership only to a node with
+which it can complete a handshake. If there is none, it stays the leader, so that open connections keep working.
 """
 
 import asyncio
 import logging
 import time
-from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Final
 
 from outlast.cluster.replication.log import ReplicatedLog
 
+from ..config import split_address
+from ..tls import Tls
+
 _log = logging.getLogger(__name__)
 
 CHECK_EVERY_S: Final = 1.0
-REPEAT_AFTER_S: Final = 60.0
-"""Also limits the transfers: certificates that were issued together expire together, and then no node is better off."""
+REPORT_EVERY_S: Final = 60.0
+PROBE_EVERY_S: Final = 5.0
+RETRY_TRANSFER_S: Final = 30.0
+"""The pause after a failed transfer. It is long, because the leader accepts no work during a transfer."""
+_HANDSHAKE_S: Final = 2.0
 
 
 class CertificateWatch:
-    """Watches the loaded certificates. `expiry` maps settings to Unix timestamps, and changes on SIGHUP."""
+    """Watches the certificates that a node has loaded. SIGHUP may replace them at any time."""
 
-    def __init__(self, expiry: Mapping[str, float], log: ReplicatedLog) -> None:
-        self._expiry = expiry
+    def __init__(self, tls: Tls, log: ReplicatedLog) -> None:
+        self._tls = tls
         self._log = log
         self._report_at_s = self._transfer_at_s = 0.0
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start checking in the background, if the node has any certificates."""
-        if self._expiry:
+        if self._tls.expiry:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def stop(self) -> None:
@@ -51,17 +59,41 @@ class CertificateWatch:
 
     async def check(self, now_s: float) -> None:
         """React to the certificates that have expired at the Unix time `now_s`."""
-        expired = {setting: at for setting, at in self._expiry.items() if at <= now_s}
+        expired = {setting: at for setting, at in self._tls.expiry.items() if at <= now_s}
         if expired and now_s >= self._report_at_s:
-            self._report_at_s = now_s + REPEAT_AFTER_S
+            self._report_at_s = now_s + REPORT_EVERY_S
             for setting, at in expired.items():
                 _log.error(
                     "%s expired on %s UTC, so new connections that use it fail. Replace it, and send this node SIGHUP",
                     setting,
                     f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M}",
                 )
-        served = "tls.api_certificate" if "tls.api_certificate" in self._expiry else "tls.certificate"
+        served = "tls.api_certificate" if "tls.api_certificate" in self._tls.expiry else "tls.certificate"
         if served in expired and self._log.leadership().is_leader and now_s >= self._transfer_at_s:
-            self._transfer_at_s = now_s + REPEAT_AFTER_S
-            if await self._log.transfer():
+            self._transfer_at_s = now_s + PROBE_EVERY_S
+            if not (successors := await self._successors()):
+                return
+            if await self._log.transfer(among=successors):
                 _log.warning("leadership was transferred, because clients cannot verify this node's certificate")
+            else:
+                self._transfer_at_s = now_s + RETRY_TRANSFER_S
+
+    async def _successors(self) -> frozenset[str]:
+        """The connected voters whose API presents a valid certificate."""
+        voters = {node for node, member in self._log.members().items() if member.counts}
+        nodes = sorted(voters & self._log.reachable() - self._log.joining())
+        valid = await asyncio.gather(*map(self._has_valid_certificate, nodes))
+        return frozenset(node for node, is_valid in zip(nodes, valid, strict=True) if is_valid)
+
+    async def _has_valid_certificate(self, node: str) -> bool:
+        host, port = split_address(self._tls.config.peer(node).api, "api")
+        try:
+            async with asyncio.timeout(_HANDSHAKE_S):
+                transport, _ = await asyncio.get_running_loop().create_connection(
+                    asyncio.Protocol, host, port, ssl=self._tls.api_client
+                )
+        except OSError as error:  # includes TimeoutError and ssl.SSLError
+            _log.debug("%s cannot take over: %r", node, error)
+            return False
+        transport.close()
+        return True

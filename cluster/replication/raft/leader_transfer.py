@@ -61,19 +61,21 @@ class Succession:
 
     # Planned transfer.
 
-    async def transfer(self) -> bool:
+    async def transfer(self, among: frozenset[str] | None = None) -> bool:
         """Transfer leadership. New proposals are refused meanwhile, and pending ones are completed first.
 
         Returns False if this node is not the leader, if no other node can take over (immediately, if too few are
         connected), or after `transfer_timeout_s`. The node then continues as before.
+
+        among: the nodes that may be chosen as the successor, or None for any voter.
         """
         if self.hands_over or not self._can_hand_over():
             return False
         self.hands_over = True
         try:
             async with asyncio.timeout(self._settings.transfer_timeout_s):
-                await self._until(lambda: self._successor() is not None or not self._can_hand_over())
-                successor = self._successor()
+                await self._until(lambda: self._successor(among) is not None or not self._can_hand_over())
+                successor = self._successor(among)
                 if successor is None:
                     return self._has_another_leader()
                 self._replica.hand_over(successor)
@@ -117,7 +119,7 @@ class Succession:
     def _can_hand_over(self) -> bool:
         return bool(self._peers) and self._owner.leadership().is_leader and self._anybody_else()
 
-    def _successor(self) -> RaftPeer | None:
+    def _successor(self, among: frozenset[str] | None) -> RaftPeer | None:
         """A follower that holds the leader's whole log, provided that no proposal is pending."""
         replica = self._replica
         if not self._owner.leadership().is_leader:
@@ -129,7 +131,7 @@ class Succession:
             for peer in replica.voters()
             if replica.is_connected(peer) and replica.followers.match_index(peer) == replica.last_index
         ]
-        return ready[0] if ready else None
+        return next((peer for peer in ready if among is None or peer.id in among), None)
 
     # Failover.
 

@@ -325,9 +325,9 @@ class RaftLog:
         if self._membership is not None:
             self._membership.rejoin()
 
-    async def transfer(self) -> bool:
+    async def transfer(self, *, among: frozenset[str] | None = None) -> bool:
         """Transfer leadership to another node; see `ReplicatedLog`."""
-        return self._succession is not None and await self._succession.transfer()
+        return self._succession is not None and await self._succession.transfer(among)
 
     async def stop(self) -> None:
         """Leave the cluster, and close sockets and files. Pending proposals fail with `ProposalUnknown`."""
