@@ -107,6 +107,8 @@ class Caller:
         self._token = token
         self._tls: ssl.SSLContext | bool = True if ca is None else trusting(ca)
         self._session: aiohttp.ClientSession | None = None
+        self.distrusted: dict[str, BadCertificate] = {}
+        """The origins whose certificates were rejected, with the errors."""
         self._heard = set[str]()
         """The origins that have responded, whose scheme is therefore correct."""
 
@@ -210,7 +212,10 @@ class Caller:
         connected = not isinstance(error, aiohttp.ClientConnectorError | TimeoutError)
         if connected and origin.startswith("http:") and origin not in self._heard and await _speaks_tls(url):
             return OtherScheme(f"{origin} speaks https, not http: write https{origin.removeprefix('http')}")
-        return _unreachable(url, error, silence)
+        failure = _unreachable(url, error, silence)
+        if isinstance(failure, BadCertificate):
+            self.distrusted[origin] = failure
+        return failure
 
     async def anywhere(
         self,

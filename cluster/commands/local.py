@@ -316,7 +316,7 @@ def _why_not_ready(says: dict[str, Any]) -> str:
     if says["leader"] is None and unreachable:
         return (
             f"{says['node']} has no leader, and cannot reach {', '.join(unreachable)}. Start the nodes that are down, "
-            "or repair the network"
+            "or run `outlast doctor`"
         )
     return f"{says['node']} is not ready yet; {_TRY_AGAIN}"
 

@@ -17,7 +17,7 @@ from ..local.layout import Running, read_running
 from ..local.process import ProcessTrouble
 from ..response_checks import Refusal
 from .options import add_data, add_json, has_data_option
-from .terminal import FAILED, UNKNOWN, USAGE, complain, print_json
+from .terminal import FAILED, OK, UNKNOWN, USAGE, complain, print_json
 
 
 class Usage(Exception):
@@ -60,7 +60,10 @@ def with_nodes(
     async def run() -> int:
         urls, token_file, ca = _nodes(arguments)
         async with Caller(urls, token=read_token(token_file), ca=ca) as caller:
-            return await (work or arguments.work)(arguments, caller)
+            status = await (work or arguments.work)(arguments, caller)
+            for error in caller.distrusted.values():
+                complain(f"warning: a node was skipped: {error}", OK)
+            return status
 
     try:
         return asyncio.run(run())

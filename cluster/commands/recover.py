@@ -3,7 +3,6 @@
 import argparse
 import asyncio
 import time
-from http import HTTPStatus
 from pathlib import Path
 from shlex import quote
 from typing import Any, Final
@@ -15,6 +14,7 @@ from outlast.participants.cli.argument_types import a_path
 from ..http_client import Caller, Unreachable
 from ..local.cluster import LocalCluster, NotRunning
 from ..local.process import ProcessTrouble
+from ..response_checks import NODE, fits
 from .backup import add_wait, await_reconciliation, read_backup, status_lines, upload_backup
 from .lost_majority import Remains, backup_name, choose, examine, note_generation, save_backup, set_aside
 from .options import add_data, add_json, show_examples
@@ -86,7 +86,8 @@ def _report(remains: list[Remains], chosen: Remains) -> dict[str, Any]:
 def _tell(arguments: argparse.Namespace, remains: list[Remains], chosen: Remains) -> None:
     for each in remains:
         _say(arguments, each.describe())
-    _say(arguments, f"best node to recover from: {chosen.config.node}. {_MAY_BE_LOST[0].upper()}{_MAY_BE_LOST[1:]}")
+    source = "best node to recover from" if len(remains) > 1 else "node to recover from"
+    _say(arguments, f"{source}: {chosen.config.node}. {_MAY_BE_LOST[0].upper()}{_MAY_BE_LOST[1:]}")
 
 
 def _only_said(arguments: argparse.Namespace, report: dict[str, Any]) -> int:
@@ -178,12 +179,12 @@ def _recover_one(arguments: argparse.Namespace) -> int:
     remains = examine(config)
     chosen = choose([remains], len(config.nodes))
     _tell(arguments, [remains], chosen)
-    working = asyncio.run(_working_nodes(config))
+    intact = asyncio.run(_intact_majority(remains))
     report = _report([remains], chosen)
-    if working:
+    if intact:
         complain(
-            f"warning: the cluster still has a leader, according to {', '.join(working)}. It has lost no data, so it "
-            "needs no recovery. If this node has lost its data, let it rejoin instead (`outlast help OPERATIONS`)",
+            f"warning: the cluster needs no recovery, because a majority ({', '.join(intact)}) still has its data. "
+            "Start those nodes, and let the others rejoin (`outlast help OPERATIONS`)",
             OK,
         )
     if not arguments.force:
@@ -203,7 +204,7 @@ def _recover_one(arguments: argparse.Namespace) -> int:
         ),
         "On every other machine, stop the node and rename its data directory, if it has one; delete nothing",
         "Start every node with an empty data directory; the new cluster forms once all of them are running",
-        f"outlast restore {file} --url {config.me.url}",
+        f"outlast restore {file} --url {config.me.url}{_credential_options(config)}",
     ]
     if arguments.json:
         print_json({**report, "copy": str(file), "generation": generation, "aside": str(aside), "steps": steps})
@@ -214,26 +215,37 @@ def _recover_one(arguments: argparse.Namespace) -> int:
     print("Remaining steps:")
     for number, step in enumerate(steps, start=1):
         print(f"  {number}. {step}")
-    if working and aside is not None:
+    if intact and aside is not None:
         complain(f"to cancel this recovery, skip the steps, rename {aside} back, and start the node", OK)
     return OK
 
 
-async def _working_nodes(config: NodeConfig) -> list[str]:
-    """The other nodes that have a leader. A node that cannot be asked does not count, since most are gone here."""
+def _credential_options(config: NodeConfig) -> str:
+    """The options with which a command on this machine can connect to the node."""
+    options = {"--ca": None if config.tls is None else config.tls.trusted, "--token-file": config.token_file}
+    return "".join(f" {name} {quote(str(path.absolute()))}" for name, path in options.items() if path is not None)
 
-    async def is_ready(caller: Caller, url: str) -> bool:
+
+async def _intact_majority(remains: Remains) -> list[str]:
+    """The nodes that are known to have their data, if they are a majority. Otherwise an empty list."""
+    config, log = remains.config, remains.log
+
+    async def has_data(caller: Caller, url: str) -> bool:
         try:
-            return (await caller.once("GET", f"{url}/readyz", within_s=_PROBE_S)).status == HTTPStatus.OK
+            answer = await caller.once("GET", f"{url}/v1/cluster", within_s=_PROBE_S)
         except Unreachable:
-            return False
+            return False  # the usual case in a recovery
+        return fits(answer.body, NODE) and answer.body["role"] in ("leader", "follower")
 
     others = [peer for peer in config.nodes if peer.id != config.node]
     try:
-        caller = Caller(ca=None if config.tls is None else config.tls.trusted)
+        caller = Caller(token=config.token, ca=None if config.tls is None else config.tls.trusted)
     except ConfigError as error:
-        complain(f"warning: cannot check whether the other nodes still have a leader: {error}", OK)
+        complain(f"warning: cannot check whether the other nodes still have their data: {error}", OK)
         return []
     async with caller:
-        ready = await asyncio.gather(*(is_ready(caller, peer.url) for peer in others))
-    return [peer.id for peer, answer in zip(others, ready, strict=True) if answer]
+        answers = await asyncio.gather(*(has_data(caller, peer.url) for peer in others))
+    intact = [peer.id for peer, answer in zip(others, answers, strict=True) if answer]
+    if log is not None and log.voter and not log.damaged:
+        intact.append(config.node)
+    return sorted(intact) if others and len(intact) > len(config.nodes) // 2 else []

@@ -277,28 +277,27 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
     learners = {row["url"] for row in rows if not row.get("counts", True)}
     size = len(rows or facts.nodes) - len(learners)
     majority = size // 2 + 1
+    empty = _majority_without_data(facts) if facts.leader is None else []
     if facts.leader is None:
         answering = sum(node.says is not None and node.url not in learners for node in facts.nodes)
         is_new = {says["role"] for says in said} == {"joining"}
         needed = "a new cluster needs all of them to form" if is_new else f"{majority} are needed"
+        why = (
+            f"{', '.join(empty)} started without data" if empty else f"{answering} of {size} nodes answer, and {needed}"
+        )
         yield finding(
             "cluster",
             Severity.CRITICAL,
             "no_leader",
-            f"there is no leader, so no transaction can be decided: {answering} of {size} nodes answer, and {needed}",
-            (
-                f"{', '.join(empty)} started without data, and too few other voters remain for a rejoin. If "
-                "their data directories still exist, restart the nodes with them. Otherwise, run `outlast recover` on "
-                "a node that has its data (`outlast help BACKUP`)"
-            )
-            if (empty := _majority_without_data(facts))
-            else "start the nodes that are down (outlast start, or your supervisor), or repair their network",
+            f"there is no leader, so no transaction can be decided: {why}",
+            _remedy_for_no_leader(facts, empty),
         )
     led = (row for says in said if says["node"] == facts.leader for row in says["nodes"])
     cut_off = {row["id"] for row in led if not row.get("reachable", True)}
     for node in facts.nodes:
         if node.says is not None:
-            yield from _node(node.says)
+            if node.says["node"] not in empty:  # its own finding would advise a rejoin, which needs a leader
+                yield from _node(node.says)
             if node.says["node"] in cut_off:
                 yield finding(
                     f"node {node.says['node']}",
@@ -330,6 +329,20 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
         )
 
 
+def _remedy_for_no_leader(facts: ClusterFacts, empty: Sequence[str]) -> str:
+    if empty:
+        return (
+            "too few voters remain for a rejoin. If the data directories still exist, restart the nodes with them. "
+            "Otherwise, run `outlast recover` on a node that has its data (`outlast help BACKUP`)"
+        )
+    if all(node.says is not None for node in facts.nodes):
+        return (
+            "read the nodes' logs, and check their network and certificates. The settings `cluster`, `generation`, "
+            "`secret` and [[nodes]] must be the same on all nodes"
+        )
+    return "start the nodes that are down (outlast start, or your supervisor), or repair their network"
+
+
 def _remedy_for_silence(node: NodeFacts, *, is_learner: bool) -> str:
     if node.has_bad_certificate:
         return "the node is running: replace its certificate and send it SIGHUP, or correct --ca"
@@ -347,7 +360,9 @@ def _majority_without_data(facts: ClusterFacts) -> list[str]:
     if survivor is None:
         return []
     voters = {row["id"] for row in survivor["nodes"] if row.get("counts", True)}
-    empty = sorted(voters.intersection(says["node"] for says in said if says["role"] == "joining"))
+    # An empty node that is not connected may belong to a newer generation, whose old data must not be used again.
+    connected = {row["id"] for row in survivor["nodes"] if row.get("reachable")}
+    empty = sorted(voters & connected & {says["node"] for says in said if says["role"] == "joining"})
     return empty if len(voters) - len(empty) <= len(voters) // 2 else []
 
 

@@ -30,7 +30,7 @@ class LeaderWatch:
         now_s = self._clock.monotonic_s()
         if (leader := self._log.leadership().leader) is not None:
             if self._warned_s is not None:
-                _log.warning("%s has a leader now: %s", self._log.node, leader)
+                _log.warning("the cluster has a leader now: %s", leader)
             self._since_s = self._warned_s = None
             return
         if self._since_s is None:

@@ -28,7 +28,7 @@ def warn_of_repeated_fields(form: object, names: Iterable[object]) -> None:
 @lru_cache(maxsize=256)
 def _warn_once(kind: str, method: str, name: str) -> None:
     _log.warning(
-        "the field %r of a %s has several values, but only one of them is sent. To send all of them, build a "
+        "the form field %r (in %s) has several values, but only one of them is sent. To send all of them, build a "
         "dictionary that contains form.%s(%r)",
         name,
         kind,

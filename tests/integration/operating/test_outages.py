@@ -55,13 +55,30 @@ async def test_a_leader_whose_certificate_expires_gives_way(tmp_path):
             alone = await outlast(*command, *first)
             assert (alone.returncode, "replace the expired certificate" in alone.stderr) == (1, True), alone
             done = await outlast(*command, *first, *others)
-            assert done.returncode == 0, done
+            assert (done.returncode, "a node was skipped" in done.stderr) == (0, True), done
         restored = await outlast("restore", tmp_path / "backup.outlast", *first, *others)
-        assert "certificate" not in restored.stderr
+        assert "a node was skipped" in restored.stderr
 
         report = json.loads((await outlast("doctor", "--json", *first, *others)).stdout)
         (silent,) = (each for each in report["findings"] if each["code"] == "node_down")
         assert "replace its certificate" in json.dumps(silent)
+
+
+async def test_leadership_passes_over_another_node_with_an_expired_certificate(tmp_path):
+    async with LocalCluster(tmp_path / "c", tls=True, settings=UNHURRIED) as cluster:
+        leader = (await cluster.wait_for_leader()).node
+        # Without a restriction, the leader would choose the first of the other nodes.
+        follower, healthy = sorted(node for node in cluster.nodes if node != leader)
+        for node in (follower, leader):
+            await load_short_lived_certificate(cluster, node)
+            log = cluster.process(node).program.log
+            await eventually(lambda log=log: "tls.certificate expired on" in log.read_text(), "expiry", within_s=90)
+
+        async def healthy_node_leads():
+            return (await cluster.status(healthy) or {}).get("role") == "leader"
+
+        await eventually(healthy_node_leads, f"{healthy} leads")
+        assert "leadership was transferred" not in cluster.process(follower).program.log.read_text()
 
 
 async def lose_disk(cluster, node):
@@ -80,7 +97,7 @@ async def test_each_loss_of_disks_leads_to_the_right_command(tmp_path):
 
         await cluster.kill(first)
         recovery = await outlast("recover", "--config", cluster.data / first / "node.toml")
-        assert "the cluster still has a leader" in recovery.stderr
+        assert "the cluster needs no recovery" in recovery.stderr
 
         await lose_disk(cluster, first)
 
@@ -91,14 +108,20 @@ async def test_each_loss_of_disks_leads_to_the_right_command(tmp_path):
         assert f"outlast members rejoin {first}" in await eventually(add_is_refused, "the leader knows of the loss")
         assert "outlast recover" not in (await outlast("doctor", *here)).stdout
 
+        await cluster.kill(second)
+        recovery = await outlast("recover", "--config", cluster.data / second / "node.toml")
+        assert "the cluster needs no recovery" in recovery.stderr, "two disks remain, although there is no leader"
+
         await lose_disk(cluster, second)
 
         async def advises_recovery():
             report = (await outlast("doctor", "--json", *here)).stdout
             return "outlast recover" in report and report
 
-        assert "cannot reach each other" not in await eventually(advises_recovery, "the leader has stepped down")
+        report = await eventually(advises_recovery, "the leader has stepped down")
+        assert "cannot reach each other" not in report
+        assert "members rejoin" not in json.dumps(json.loads(report)["findings"])
         await cluster.kill(survivor)
         recovery = await outlast("recover", "--config", cluster.data / survivor / "node.toml")
         assert "use --force" in recovery.stderr
-        assert "still has a leader" not in recovery.stderr
+        assert "needs no recovery" not in recovery.stderr

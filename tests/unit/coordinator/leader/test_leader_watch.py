@@ -49,7 +49,7 @@ def test_a_lost_majority_is_reported_once_a_minute_until_it_is_back(check):
     assert "not connected to n2, n3" in warning
     assert not check(WARN_AGAIN_AFTER_S - 1)
     assert "for at least 70 s" in check(1)
-    assert "n1 has a leader now: n3" in check(1, leader="n3")
+    assert "the cluster has a leader now: n3" in check(1, leader="n3")
     assert not check(WARN_AGAIN_AFTER_S, leader="n3")
 
 

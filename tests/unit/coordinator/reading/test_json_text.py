@@ -395,7 +395,7 @@ def test_a_web_form_that_loses_values_is_reported_once(caplog):
         for _ in range(2):
             assert json.loads(json_of({"form": form})) == {"form": dict(form.items())}
         (warning,) = caplog.messages
-        assert f"the field '{field}' of a {type(form).__name__} has several values" in warning
+        assert f"the form field '{field}' (in {type(form).__name__}) has several values" in warning
         advised = re.search(r"form\.(\w+)\(", warning)[1]
         assert getattr(form, advised)(field) == ["1A", "1B"]
 
