@@ -148,7 +148,7 @@ def _reload_credentials(credentials: Credentials) -> None:
         what = (
             "tokens"
             if callers is None
-            else f"tokens and {len(callers.by_name)} callers (callers_digest {callers.digest})"
+            else f"tokens and {len(callers.by_name)} callers (digest {callers.digest})"
         )
         logging.getLogger(AUDIT_LOGGER).info("%s were reloaded", what)
 
