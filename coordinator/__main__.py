@@ -145,11 +145,7 @@ def _reload_credentials(credentials: Credentials) -> None:
         _log.error("reload failed, keeping the current tokens and callers: %s", error)
     else:
         callers = credentials.callers
-        what = (
-            "tokens"
-            if callers is None
-            else f"tokens and {len(callers.by_name)} callers (digest {callers.digest})"
-        )
+        what = "tokens" if callers is None else f"tokens and {len(callers.by_name)} callers (digest {callers.digest})"
         logging.getLogger(AUDIT_LOGGER).info("%s were reloaded", what)
 
 
