@@ -362,7 +362,7 @@ def test_without_a_leader_events_wait_and_warnings_are_rate_limited(caplog: pyte
             world.orders.outbox.publish()
         await asyncio.sleep(10 * MINUTE_S)
         assert len(world.orders.outbox.outbox) == 100
-        assert 1 < len(caplog.records) <= 10
+        assert 1 < sum(record.name.startswith("outlast.participants") for record in caplog.records) <= 10
         world.logs["one"].lead("one")
         await world.delivered(*range(1, 101))
 
