@@ -23,6 +23,7 @@ from outlast.coordinator.client.tls import context_of
 from outlast.coordinator.config import ConfigError
 from outlast.coordinator.reading.addresses import NAME_KEPT_S, is_loopback, speaks_no_tls, why_unanswered
 from outlast.coordinator.reading.json_text import MAX_NESTING, json_bytes, json_value, nested_too_deeply
+from outlast.coordinator.serving.tls import presented_certificate
 
 MAX_ANSWER_BYTES: Final = 16 << 20
 """The largest response that is read. A page of a thousand transactions is much smaller."""
@@ -129,6 +130,10 @@ class Caller:
     ) -> None:
         if self._session is not None:
             await self._session.close()
+
+    def can_skip(self, error: Unreachable) -> bool:
+        """Whether `error` is about one node's certificate, and another node may still have a valid one."""
+        return isinstance(error, BadCertificate) and any(_origin(url) not in self.distrusted for url in self.urls)
 
     async def once(
         self,
@@ -310,14 +315,10 @@ def _origin(url: str) -> str:
 async def _speaks_tls(url: str) -> bool:
     """Whether a TLS handshake succeeds at `url`. No request is sent, so the server need not be verified."""
     parts = urlsplit(url)
-    context = ssl.create_default_context()
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
-        async with asyncio.timeout(_PROBE_S):
-            _, writer = await asyncio.open_connection(parts.hostname, parts.port or 80, ssl=context)
-    except (OSError, TimeoutError):
+        await presented_certificate(parts.hostname or "", parts.port or 80, within_s=_PROBE_S, verify=None)
+    except OSError:
         return False
-    writer.transport.abort()
     return True
 
 

@@ -15,7 +15,7 @@ from outlast.coordinator.ledger.backup_file import CopyBroken, CopyHeader, CopyR
 from outlast.participants.cli.argument_types import a_path
 
 from ..atomic_files import place
-from ..http_client import ApiResponse, BadCertificate, Caller, NotConnected, Unreachable, Unverified
+from ..http_client import ApiResponse, Caller, NotConnected, Unreachable, Unverified
 from ..local.process import ProcessTrouble
 from ..response_checks import reconciliation
 from .nodes import add_nodes, with_nodes
@@ -61,7 +61,7 @@ async def _backup(arguments: argparse.Namespace, caller: Caller) -> int:
         try:
             found = await _fetch(caller, url, file)
         except Unverified as error:
-            if not isinstance(error, BadCertificate) or url == caller.urls[-1]:
+            if not caller.can_skip(error):
                 raise
             continue
         except (Unreachable, CopyBroken) as error:
@@ -241,7 +241,6 @@ async def upload_backup(
     reachable.
     """
     deadline_s = time.monotonic() + within_s
-    distrusted = set[str]()
     while True:
         last: ApiResponse | NotConnected = NotConnected("no node is configured")
         for url in caller.urls:
@@ -252,9 +251,8 @@ async def upload_backup(
             except NotConnected as error:
                 last = error
                 continue
-            except BadCertificate:
-                distrusted.add(url)
-                if distrusted.issuperset(caller.urls):
+            except Unverified as error:
+                if not caller.can_skip(error):
                     raise
                 continue
             if last.status != 503 or (_is_unknown(last) and not await _is_fresh(caller)):

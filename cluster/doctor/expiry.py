@@ -6,7 +6,6 @@ metrics add the certificates that a handshake does not show, such as those of th
 
 import asyncio
 import re
-import ssl
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
@@ -14,7 +13,7 @@ from urllib.parse import urlsplit
 
 from cryptography import x509
 
-from outlast.coordinator.serving.tls import UNREADABLE
+from outlast.coordinator.serving.tls import UNREADABLE, presented_certificate
 
 from ..http_client import Caller, Unreachable
 from .findings import Finding, Severity, date, finding
@@ -68,21 +67,12 @@ async def _of_node(caller: Caller, where: str, url: str) -> list[Expiry]:
 
 async def _served(where: str, url: str) -> list[Expiry]:
     """The expiry of the certificate that the server at `url` presents, or nothing."""
-    # An expired certificate must be seen too, so it is not verified. Nothing is sent over this connection.
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
         parts = urlsplit(url)
         if parts.scheme != "https":
             return []
-        async with asyncio.timeout(_PATIENCE_S):
-            transport, _ = await asyncio.get_running_loop().create_connection(
-                asyncio.Protocol, parts.hostname or "", parts.port or 443, ssl=context
-            )
-        try:
-            der = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        finally:
-            transport.abort()
+        # An expired certificate must be seen too, so it is not verified.
+        der = await presented_certificate(parts.hostname or "", parts.port or 443, within_s=_PATIENCE_S, verify=None)
         return [Expiry(where, _SERVED, x509.load_der_x509_certificate(der).not_valid_after_utc.timestamp())]
     except (OSError, *UNREADABLE):
         return []

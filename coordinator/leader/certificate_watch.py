@@ -16,6 +16,7 @@ from typing import Final
 from outlast.cluster.replication.log import ReplicatedLog
 
 from ..config import split_address
+from ..serving.tls import presented_certificate
 from ..tls import Tls
 
 _log = logging.getLogger(__name__)
@@ -88,12 +89,8 @@ class CertificateWatch:
     async def _has_valid_certificate(self, node: str) -> bool:
         host, port = split_address(self._tls.config.peer(node).api, "api")
         try:
-            async with asyncio.timeout(_HANDSHAKE_S):
-                transport, _ = await asyncio.get_running_loop().create_connection(
-                    asyncio.Protocol, host, port, ssl=self._tls.api_client
-                )
+            await presented_certificate(host, port, within_s=_HANDSHAKE_S, verify=self._tls.api_client)
         except OSError as error:  # includes TimeoutError and ssl.SSLError
             _log.debug("%s cannot take over: %r", node, error)
             return False
-        transport.close()
         return True

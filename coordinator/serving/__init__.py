@@ -10,7 +10,7 @@ compression          decompresses request bodies
 client_connections   counts client connections, and holds their limits
 browsers             protects servers without a token from DNS rebinding
 large_work           keeps large requests from blocking the event loop
-tls                  loads a server's certificate, and creates its TLS context
+tls                  loads a server's certificate, and reads those of its peers
 long_lived           spares the garbage collector the imported modules
 
 The parts that only a node needs are in `coordinator.http`.

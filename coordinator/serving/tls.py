@@ -1,4 +1,4 @@
-"""Loads and checks a server's certificate, creates its TLS context, and reads the name in a client's certificate."""
+"""Loads and checks a server's certificate, creates its TLS context, and reads the certificates of its peers."""
 
 import asyncio
 import logging
@@ -67,6 +67,24 @@ def certified_name(transport: asyncio.BaseTransport | None) -> str:
             return str(uri)
     common = [value for part in certificate.get("subject", ()) for kind, value in part if kind == "commonName"]
     return str(common[0]) if len(common) == 1 and common[0] else "(no common name)"
+
+
+async def presented_certificate(host: str, port: int, *, within_s: float, verify: ssl.SSLContext | None) -> bytes:
+    """Perform a TLS handshake, and return the server's certificate in DER form. Raises `OSError`.
+
+    verify: the client context to use. None accepts any certificate, which is safe because nothing is sent.
+    """
+    context = verify
+    if context is None:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    async with asyncio.timeout(within_s):
+        transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, host, port, ssl=context)
+    try:
+        certificate: bytes = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+    finally:
+        transport.abort()
+    return certificate
 
 
 def empty_context() -> ssl.SSLContext:
