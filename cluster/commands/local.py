@@ -405,7 +405,8 @@ async def _status(arguments: argparse.Namespace) -> int:
         if len({level, *said.values()}) > 1:
             each = ", ".join(f"{node} supports {understood}" for node, understood in said.items())
             print(f"  the cluster runs at log level {level}; {each}")
-    return _judge(cluster, voters(view), leader, arguments.data)
+    empty = [row["id"] for row in rows if row["counts"] and row["role"] == "joining" and row["trouble"]]
+    return _judge(cluster, voters(view), empty, leader, arguments.data)
 
 
 def _print_table(rows: Sequence[Sequence[str]], widths: Sequence[int]) -> None:
@@ -423,11 +424,17 @@ def _own(answer: dict[str, Any]) -> dict[str, Any]:
     return next((row for row in answer["nodes"] if row["id"] == answer["node"]), {})
 
 
-def _judge(cluster: LocalCluster, members: list[str], leader: Leader | None, data: Path) -> int:
-    """The exit status: success if the cluster can decide transactions."""
+def _judge(cluster: LocalCluster, members: list[str], empty: list[str], leader: Leader | None, data: Path) -> int:
+    """The exit status: success if the cluster can decide transactions. `empty` lists the voters without data."""
     running, needed = [node for node in cluster.running if node in members], len(members) // 2 + 1
     if not cluster.running:
         raise NotRunning(f"no node is running; start the cluster with `outlast up --data {shlex.quote(str(data))}`")
+    if leader is None and len(members) - len(empty) < needed:
+        return complain(
+            f"no leader can be elected, because {', '.join(empty)} started without data. A rejoin needs a leader, so "
+            f"it will not work. For the next step, run `outlast doctor --data {shlex.quote(str(data))}`",
+            FAILED,
+        )
     if len(running) < needed:
         # The former leader may not have noticed yet.
         down = next(node for node in members if node not in running)

@@ -101,6 +101,23 @@ async def test_a_skipped_certificate_is_reported_if_no_other_node_answers(tmp_pa
             await caller.anywhere("GET", "/v1/cluster", within_s=3)
 
 
+async def test_a_follower_says_that_it_cannot_verify_the_leader(tmp_path: Path) -> None:
+    pki, replicas = Pki(tmp_path), Replicas(nodes=("n1", "n2"))
+    one, two, _ = pki.cluster("n1", "n2", "n3")
+    async with (
+        running(one, replicas.logs["n1"], ready=False) as leader,
+        running(two, replicas.logs["n2"], ready=False) as follower,
+        aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=pki.dialer())) as session,
+    ):
+        # A node refuses to load an expired certificate, so put one directly into its TLS context.
+        expired = pki.node("n1", now=long_ago(), days=10)
+        leader.node._tls.api_server.load_cert_chain(expired.certificate, expired.key)
+        replicas.lead("n1")
+        reply = await replace(follower, session=session).submit("stock")
+    assert (reply.status, reply.json["code"]) == (503, "no_leader")
+    assert re.search("the certificate of n1 could not be verified .*expired.*had no effect", reply.json["detail"])
+
+
 @pytest.mark.parametrize(
     ("days", "severities"), [(30.1, []), (29.9, ["warning"]), (7.1, ["warning"]), (6.9, ["critical"])]
 )

@@ -107,6 +107,7 @@ async def test_each_loss_of_disks_leads_to_the_right_command(tmp_path):
 
         assert f"outlast members rejoin {first}" in await eventually(add_is_refused, "the leader knows of the loss")
         assert "outlast recover" not in (await outlast("doctor", *here)).stdout
+        assert "A rejoin needs a leader" not in (await outlast("status", *here)).stderr
 
         await cluster.kill(second)
         recovery = await outlast("recover", "--config", cluster.data / second / "node.toml")
@@ -121,6 +122,8 @@ async def test_each_loss_of_disks_leads_to_the_right_command(tmp_path):
         report = await eventually(advises_recovery, "the leader has stepped down")
         assert "cannot reach each other" not in report
         assert "members rejoin" not in json.dumps(json.loads(report)["findings"])
+        status = await outlast("status", *here)
+        assert (status.returncode, "A rejoin needs a leader" in status.stderr) == (1, True), status
         await cluster.kill(survivor)
         recovery = await outlast("recover", "--config", cluster.data / survivor / "node.toml")
         assert "use --force" in recovery.stderr
