@@ -144,6 +144,13 @@ NODE: Final[Shape] = {  # older versions omit the optional fields (docs/OPERATIO
     "retained_ratio?": _seconds,
     "keys_dropped_at?": _word,
 }
+CREDENTIALS: Final[Shape] = {
+    "tokens": [printable],
+    "participant_token": _word,
+    "participant_tokens": lambda value: isinstance(value, dict) and all(map(printable, value.values())),
+    "needs_reload": [printable],
+    "needs_restart": [printable],
+}
 PARTICIPANTS: Final[Shape] = {
     "participants": [
         {

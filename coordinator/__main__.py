@@ -27,7 +27,7 @@ from outlast.cluster.replication.solo import SoloLog
 from outlast.cluster.replication.storage.disk import create_folder
 
 from .config import ConfigError, NodeConfig, split_address
-from .credentials import Credentials
+from .credentials import Credentials, needs_restart
 from .descriptors import make_room
 from .http.audit import AUDIT_LOGGER
 from .http.routes.kill_on_request import Trial
@@ -136,6 +136,9 @@ def _reload(tls: Tls, credentials: Credentials) -> None:
         _reload_credentials(credentials)
     elif not has_certificates:
         _log.info("SIGHUP was ignored: there are no certificates to reload, and no files with tokens or callers")
+    for setting in needs_restart(tls.config, tls):
+        what = "a new secret" if setting == "secret_file" else "the removal of a CA"
+        _log.warning("%s has changed, but %s takes effect only when the node restarts", setting, what)
 
 
 def _reload_credentials(credentials: Credentials) -> None:

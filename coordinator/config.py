@@ -149,6 +149,7 @@ class NodeConfig:
     public_url: the URL under which people reach the cluster through a reverse proxy. Signed links begin with it.
     generation: one more than the number of restores from a backup. Nodes of another generation are rejected.
     secret: shared by the nodes of the cluster, and used to authenticate a peer before its first message is read.
+    secret_file: the file that `secret` was read from, if any.
     token: if set, every API request except the health checks must send it as a bearer token.
     older_tokens: also accepted, but never sent, so that clients can switch to a new token one at a time.
     token_file: the file that `token` was read from, if any.
@@ -177,6 +178,7 @@ class NodeConfig:
     public_url: str | None = None
     callers_file: Path | None = None
     participant_token_file: Path | None = field(default=None, compare=False)
+    secret_file: Path | None = field(default=None, compare=False)
 
     def __post_init__(self) -> None:
         require(
@@ -335,7 +337,12 @@ class NodeConfig:
         if "node" not in values:
             raise ConfigError(f"the file does not specify this node's ID: add node = ..., or set {NODE_VARIABLE}")
         config: NodeConfig = _build(NodeConfig, values, "the file")
-        return replace(config, older_tokens=tuple(older), participant_token_file=read_from.get("participant_token"))
+        return replace(
+            config,
+            older_tokens=tuple(older),
+            participant_token_file=read_from.get("participant_token"),
+            secret_file=read_from.get("secret"),
+        )
 
 
 def split_address(address: str, what: str) -> tuple[str, int]:
@@ -407,7 +414,7 @@ _SECTION_OF: Final = {
 _IN_FILES: Final = ("secret", "participant_token")
 """Settings that can be read from a separate file, named by `NAME_file`."""
 
-_NO_SETTINGS: Final = ("https", "older_tokens", "participant_token_file")
+_NO_SETTINGS: Final = ("https", "older_tokens", "participant_token_file", "secret_file")
 """Fields that follow from other settings."""
 
 

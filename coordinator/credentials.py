@@ -1,5 +1,7 @@
 """The tokens and callers that a node knows at the moment. Unlike the other settings, SIGHUP reloads them."""
 
+import hmac
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -7,7 +9,9 @@ from typing import Final
 from .callers import Callers, read_callers, token_hash
 from .config import ConfigError, NodeConfig, check_token
 from .limits import require
-from .reading.files import Unusable, secret_lines
+from .reading.file_changes import changed, digests
+from .reading.files import Unusable, secret_lines, tokens_in
+from .tls import Tls
 
 _PREFIX: Final = "participant-"
 _SUFFIX: Final = ".token"
@@ -35,6 +39,7 @@ class Credentials:
         self._watchers: list[Callable[[], None]] = []
         self.accepts_certificates = config.tls is not None and config.tls.client_ca is not None
         self.certificates_rejected = self._files_rejected = False
+        self._digests = self._current_digests()
         self._load(() if config.token is None else (config.token, *config.older_tokens), config.participant_token)
 
     @property
@@ -53,13 +58,42 @@ class Credentials:
         """The token to send to a participant: its own if it has one, and otherwise the common one."""
         return self._own_tokens.get(participant, self._common_token)
 
-    def watch(self, changed: Callable[[], None]) -> None:
-        """Call `changed` after each successful reload."""
-        self._watchers.append(changed)
+    def fingerprints(self) -> dict[str, object]:
+        """Values that are equal on nodes with the same tokens and the same secret, and that reveal neither."""
+        common = self._common_token
+        return {
+            "tokens": [self._fingerprint(token) for token in self.tokens],
+            "participant_token": None if common is None else self._fingerprint(common),
+            "participant_tokens": {name: self._fingerprint(token) for name, token in self._own_tokens.items()},
+        }
+
+    def _fingerprint(self, token: str) -> str:
+        # A plain hash would let a monitor test guesses of a weak token offline.
+        return hmac.digest(self._config.secret.encode(), f"token fingerprint: {token}".encode(), "sha256")[:4].hex()
+
+    def changed_files(self) -> list[str]:
+        """The settings whose files have changed since they were last loaded."""
+        return changed(self._digests, self._current_digests())
+
+    def _current_digests(self) -> dict[str, bytes]:
+        config = self._config
+        files: dict[str, Sequence[Path | None]] = {
+            "token_file": [config.token_file],
+            "participant_token_file": [config.participant_token_file],
+            "callers_file": [config.callers_file],
+        }
+        if (folder := config.participants.token_folder) is not None and os.access(folder, os.R_OK):
+            files["participants.token_folder"] = list(folder.glob(f"{_PREFIX}*{_SUFFIX}"))
+        return digests(files)
+
+    def watch(self, reloaded: Callable[[], None]) -> None:
+        """Call `reloaded` after each successful reload."""
+        self._watchers.append(reloaded)
 
     def reload(self) -> None:
         """Read all files again. On `ConfigError`, nothing is changed."""
         self._files_rejected = True
+        current = self._current_digests()
         tokens, common = self.tokens, self._common_token
         if (path := _rereadable(self._config.token_file)) is not None:
             tokens = _tokens(path, "token_file")
@@ -67,15 +101,30 @@ class Credentials:
             common, *more = _tokens(path, "participant_token_file")
             require(not more, f"participant_token_file must hold one line, not {1 + len(more)}")
         self._load(tokens, common)
-        self._files_rejected = False
-        for changed in self._watchers:
-            changed()
+        self._digests, self._files_rejected = current, False
+        for reloaded in self._watchers:
+            reloaded()
 
     def _load(self, tokens: Sequence[str], common: str | None) -> None:
         path, folder = self._config.callers_file, self._config.participants.token_folder
         callers = None if path is None else _callers(path, tokens)
         own = {} if folder is None else own_tokens(folder)
         self.tokens, self.callers, self._common_token, self._own_tokens = tokens, callers, common, own
+
+
+def needs_restart(config: NodeConfig, tls: Tls) -> list[str]:
+    """The settings whose files have changed in a way that SIGHUP cannot apply."""
+    return ["secret_file"] * _secret_has_changed(config) + tls.removed_authorities()
+
+
+def _secret_has_changed(config: NodeConfig) -> bool:
+    try:
+        path = config.secret_file
+        return path is not None and path.is_file() and tokens_in(path) != [config.secret]
+    except OSError:
+        return False  # some deployments make the file unreadable once the node has started
+    except Unusable:
+        return True
 
 
 def _rereadable(path: Path | None) -> Path | None:

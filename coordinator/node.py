@@ -96,6 +96,7 @@ class Node:
         parts = Parts(
             config=config,
             credentials=credentials,
+            tls=tls,
             driver=self.driver,
             requests=self.requests,
             ledger=self.ledger,

@@ -27,6 +27,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 from cryptography.x509.oid import NameOID
 
 from .config import ConfigError, NodeConfig, ParticipantFiles, TlsFiles, split_address
+from .reading.file_changes import changed, digests
 from .reading.files import Unusable, refuse_readable_by_all
 from .reading.pem import why_refused
 from .serving.tls import UNREADABLE, URN, certificates_in, empty_context, warn_of_end
@@ -212,6 +213,8 @@ class Tls:
     """The TLS contexts of one node, or None where TLS is off. For `participants`, None means the system's CAs.
 
     expiry: when the loaded certificates expire, as a Unix timestamp for each setting. The files may be newer.
+    digests: the hash of each setting's file when it was last loaded.
+    authorities: all the CAs that each setting has loaded since the node started.
     """
 
     config: NodeConfig
@@ -221,15 +224,24 @@ class Tls:
     api_client: ssl.SSLContext | None = None
     participants: ssl.SSLContext | None = None
     expiry: dict[str, float] = field(default_factory=dict)
+    digests: dict[str, bytes] = field(default_factory=dict)
+    authorities: dict[str, frozenset[x509.Certificate]] = field(default_factory=dict)
 
     @staticmethod
     def load(config: NodeConfig, *, now: datetime | None = None) -> "Tls":
         """Open every file that the settings name. Raises `ConfigError` naming the setting, the file and the remedy."""
         now = now or datetime.now(UTC)
+        hashes = _digests(config)
         participants = _participants(config.participants, now)
         files = config.tls
         if files is None:
-            return Tls(config=config, participants=participants, expiry=_expiry(config))
+            return Tls(
+                config=config,
+                participants=participants,
+                expiry=_expiry(config),
+                digests=hashes,
+                authorities=_authorities(config),
+            )
         _check(config, files, now)
         raft_server = server_context(files.certificate, files.key)
         _trust(raft_server, files.ca)
@@ -250,6 +262,8 @@ class Tls:
             api_client=client_context(files.trusted),
             participants=participants,
             expiry=_expiry(config),
+            digests=hashes,
+            authorities=_authorities(config),
         )
 
     def reload(self) -> None:
@@ -257,7 +271,7 @@ class Tls:
 
         Reloading only adds trusted CAs. Removing a CA requires a restart.
         """
-        expiry = Tls.load(self.config).expiry
+        current = Tls.load(self.config)
         files, ours = self.config.tls, self.config.participants
         if files is not None:
             for context in (self.raft_server, self.raft_client):
@@ -276,18 +290,53 @@ class Tls:
                 _trust(self.participants, ours.ca)
             if ours.certificate is not None and ours.key is not None:
                 _show(self.participants, ours.certificate, ours.key)
-        self.expiry.update(expiry)
+        self.expiry.update(current.expiry)
+        self.digests.update(current.digests)
+        for setting, loaded in current.authorities.items():
+            self.authorities[setting] |= loaded
+
+    def changed_files(self) -> list[str]:
+        """The settings whose certificate files have changed since they were last loaded."""
+        return changed(self.digests, _digests(self.config))
+
+    def removed_authorities(self) -> list[str]:
+        """The settings whose files have lost a CA that is still valid, and that the node therefore still trusts."""
+        files, now, found = _files(self.config), datetime.now(UTC), []
+        for setting, trusted in self.authorities.items():
+            try:
+                current = certificates_in(files[setting]) if files[setting].is_file() else trusted
+            except (Unusable, OSError):
+                continue  # `changed_files` reports the file, and SIGHUP then says what is wrong with it
+            if any(each.not_valid_after_utc > now for each in trusted.difference(current)):
+                found.append(setting)
+        return found
+
+
+def _files(config: NodeConfig) -> dict[str, Path]:
+    """The file of each setting that names certificates. The names of the settings for CAs end with `ca`."""
+    return {
+        f"{table}.{name}": path
+        for table, files in (("tls", config.tls), ("participants", config.participants))
+        for name in ("certificate", "api_certificate", "ca", "api_ca", "client_ca")
+        if (path := getattr(files, name, None)) is not None
+    }
+
+
+def _digests(config: NodeConfig) -> dict[str, bytes]:
+    return digests({setting: [path] for setting, path in _files(config).items()})
+
+
+def _authorities(config: NodeConfig) -> dict[str, frozenset[x509.Certificate]]:
+    files = _files(config).items()
+    return {setting: frozenset(read_certificates(path, setting)) for setting, path in files if setting.endswith("ca")}
 
 
 def _expiry(config: NodeConfig) -> dict[str, float]:
     """When each file stops working: a chain with its first certificate to expire, and CAs with their last."""
     found = {}
-    for table, files in (("tls", config.tls), ("participants", config.participants)):
-        for name in ("certificate", "api_certificate", "ca", "api_ca", "client_ca"):
-            if (path := getattr(files, name, None)) is not None:
-                setting = f"{table}.{name}"
-                ends = [each.not_valid_after_utc.timestamp() for each in read_certificates(path, setting)]
-                found[setting] = max(ends) if name.endswith("ca") else min(ends)
+    for setting, path in _files(config).items():
+        ends = [each.not_valid_after_utc.timestamp() for each in read_certificates(path, setting)]
+        found[setting] = max(ends) if setting.endswith("ca") else min(ends)
     return found
 
 

@@ -8,6 +8,7 @@ prepared      evaluates prepared branches against the state of their transaction
 sagas         evaluates sagas
 capacity      reports a full ledger, and idempotency keys that expire early
 expiry        reports certificates that expire soon
+credentials   reports incomplete rotations of tokens and certificates
 mix_ups       reports participants that use another database, or serve another cluster with the same name
 causes        reports participants that cannot use their database
 findings      the findings, their severity, and the exit status

@@ -14,7 +14,7 @@ from outlast.coordinator.protocol.causes import cause_in
 from ..http_client import ApiResponse, BadCertificate, Caller, Unreachable
 from ..local.moved_participant import rename_warning
 from ..response_checks import NODE, PAGE, PARTICIPANTS, TRANSACTION, Shape, awaited, fits
-from . import expiry, mix_ups
+from . import credentials, expiry, mix_ups
 from .capacity import judge_capacity
 from .causes import database_finding
 from .findings import (
@@ -66,8 +66,14 @@ class ClusterFacts:
     heuristics: list[dict[str, Any]] | None = None
     refused: list[dict[str, Any]] = field(default_factory=list)
     expiries: list[expiry.Expiry] = field(default_factory=list)
+    loaded: credentials.Loaded = field(default_factory=dict)
     trouble: str | None = None
     now: float = 0.0
+
+    @property
+    def said(self) -> list[dict[str, Any]]:
+        """The responding nodes' descriptions of the cluster."""
+        return [node.says for node in self.nodes if node.says is not None]
 
     @property
     def name(self) -> str | None:
@@ -142,6 +148,7 @@ async def look(caller: Caller) -> ClusterFacts:
         facts.trouble = str(error)
     names = {node.url: node.says["node"] if node.says else node.url for node in facts.nodes}
     facts.expiries = await expiry.look(caller, names, facts.participants or ())
+    facts.loaded = await credentials.look(caller, {node.says["node"]: node.url for node in facts.nodes if node.says})
     return facts
 
 
@@ -270,7 +277,7 @@ def judge(facts: ClusterFacts, report: Report, *, limit_s: float) -> None:
 
 
 def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
-    said = [node.says for node in facts.nodes if node.says is not None]
+    said = facts.said
     # The leader knows best which nodes are voters. An empty node knows only its configuration.
     best = max(said, key=lambda says: (says["node"] == facts.leader, says["role"] != "joining"), default=None)
     rows = [] if best is None else best["nodes"]
@@ -316,7 +323,7 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
         )
     yield from _clocks(said)
     yield from _levels(said)
-    yield from _callers(said)
+    yield from credentials.judge(said, facts.loaded, (each["name"] for each in facts.participants or ()))
     yield from judge_capacity(said, facts.leader, facts.now)
     if any(says.get("reconciling") for says in said):
         yield finding(
@@ -355,7 +362,7 @@ def _remedy_for_silence(node: NodeFacts, *, is_learner: bool) -> str:
 
 def _majority_without_data(facts: ClusterFacts) -> list[str]:
     """The voters that started without data, if some other node has data but too few remain to elect a leader."""
-    said = [node.says for node in facts.nodes if node.says is not None]
+    said = facts.said
     survivor = next((says for says in said if says["role"] != "joining"), None)
     if survivor is None:
         return []
@@ -369,15 +376,6 @@ def _majority_without_data(facts: ClusterFacts) -> list[str]:
 def _node(says: Mapping[str, Any]) -> Iterable[Finding]:
     """The findings about one responding node."""
     where = f"node {says['node']}"
-    if says.get("reload_failed"):
-        yield finding(
-            where,
-            Severity.WARNING,
-            "reload_failed",
-            "the node rejected a certificate, token or callers file on the latest SIGHUP. It still uses the previous "
-            "contents, so a revoked token may still work, and the node may not start again",
-            "look for `reload failed` in the node's log, correct the file that it names, and send SIGHUP again",
-        )
     if says.get("trouble"):
         yield finding(
             where,
@@ -413,20 +411,6 @@ def _clocks(said: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
         )
 
 
-def _callers(said: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
-    """The finding that the nodes have loaded different callers files."""
-    digests = {says["node"]: str(says.get("callers_digest") or "none")[:16] for says in said}
-    if len(set(digests.values())) > 1:
-        listed = ", ".join(f"{node} has {digest}" for node, digest in sorted(digests.items()))
-        yield finding(
-            "cluster",
-            Severity.WARNING,
-            "callers_differ",
-            f"the nodes have loaded different callers, so a new token may fail or a revoked one may work: {listed}",
-            "copy the same callers file to every node, send each of them SIGHUP, and check their logs",
-        )
-
-
 def _levels(said: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
     """The findings about nodes whose version does not support the cluster's log level."""
     levels = {row["id"]: row["understands"] for says in said for row in says["nodes"] if row.get("understands")}
@@ -452,12 +436,7 @@ def _participants(facts: ClusterFacts, limit_s: float) -> Iterable[Finding]:
             continue
         since = seconds_of(each.get("down_since"))
         long = since is not None and facts.now - since > limit_s
-        remedy = (
-            f"make the token in its --participant-token-file match the nodes' participant-{each['name']}.token (or "
-            "participant_token, if they lack that file), and send the nodes SIGHUP"
-            if "status 401" in str(each["trouble"])
-            else f"start the participant, or set its new URL: outlast participants move {each['name']} URL"
-        )
+        remedy = _remedy_for_participant(each["name"], str(each["trouble"]))
         yield Finding(
             severity=Severity.CRITICAL if long and each["owed"] else Severity.WARNING,
             code="participant_down",
@@ -469,6 +448,17 @@ def _participants(facts: ClusterFacts, limit_s: float) -> Iterable[Finding]:
             todo=f"{remedy}; the waiting messages are then sent immediately{_rename_caution(each, facts)}",
             since=since,
         )
+
+
+def _remedy_for_participant(name: str, trouble: str) -> str:
+    if "status 401" in trouble:
+        return (
+            f"make the token in its --participant-token-file match the nodes' participant-{name}.token (or "
+            "participant_token, if they lack that file), and send the nodes SIGHUP"
+        )
+    if "certificate" in trouble.lower():
+        return "correct its certificate or the nodes' participants.ca, and send SIGHUP to the side that you changed"
+    return f"start the participant, or set its new URL: outlast participants move {name} URL"
 
 
 def _rename_caution(down: dict[str, Any], facts: ClusterFacts) -> str:
@@ -604,6 +594,9 @@ def restart(facts: ClusterFacts) -> Restart:
     waits = [each for each in awaited_now if each["participant"] is not None]
     down = sorted({each["participant"] for each in waits if each["down_since"] is not None})
     contradicting = sorted({each["participant"] for each in waits if each["for"] == "operator"})
+    if differing := credentials.differing_participant_tokens(facts.said, facts.loaded, down):
+        why = f"the nodes send different tokens to {', '.join(differing)}. Correct their files, and send them SIGHUP"
+        return Restart(helps=False, why=why)
     parts = []
     if decided:
         parts.append("a restart cannot change a decision that has been made")

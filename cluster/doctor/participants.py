@@ -232,7 +232,9 @@ def _cut_off(where: str, facts: ParticipantFacts, cluster: str | None, limit_s: 
             "in-doubt branches nor send events"
         ),
         todo=(
-            "restart the participant with the URLs of the current nodes (--register or --coordinator, or "
+            "give the participant a token that the nodes accept (--token-file), and restart it"
+            if "status 401" in ours[0]["trouble"]
+            else "restart the participant with the URLs of the current nodes (--register or --coordinator, or "
             "`coordinators` in its ServerSettings); if its URLs are correct, check its network, token and CA"
         ),
         since=ours[0]["since"],

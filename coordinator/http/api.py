@@ -15,6 +15,7 @@ from .routes.backup import BackupRoutes
 from .routes.flows import Flows
 from .routes.health import Health
 from .routes.kill_on_request import KillOnRequest, Trial
+from .routes.loaded_credentials import LoadedCredentials
 from .routes.members import Members
 from .routes.overview import Overview
 from .routes.participants import Participants
@@ -45,6 +46,7 @@ class Api:
             Flows(parts),
             Reconciliation(parts),
             health,
+            LoadedCredentials(parts),
             Members(parts, health.cluster),
             Overview(parts, killing),
             killing,

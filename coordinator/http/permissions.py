@@ -33,6 +33,7 @@ ROLES_OF: Final[Mapping[str, tuple[Role, ...]]] = {
     "GET /v1/participants": _EVERYONE,
     "GET /v1/participants/{name}": _EVERYONE,
     "GET /metrics": _OBSERVERS,
+    "GET /v1/credentials": _OBSERVERS,
     "GET /v1/members": _OBSERVERS,
     "GET /v1/probes": _OBSERVERS,
     "GET /v1/reconciliation": _OBSERVERS,

@@ -4,6 +4,7 @@ addresses       hosts, ports and URLs
 names           names of clusters, nodes, participants and branches
 environment     environment variables
 files           paths, and files that hold secrets
+file_changes    detects files that have changed since they were loaded
 pem             explains common mistakes in certificate and key files
 json_text       JSON, without rounding numbers
 annotations     the members of unions, and the fields of classes

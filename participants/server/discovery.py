@@ -55,7 +55,7 @@ class _Seed:
         if isinstance(found, str):
             if self.trouble is None:
                 self.since = time.time()
-                _log.warning("no node answers at %s: %s", ", ".join(self.nodes.urls), found)
+                _log.warning("cannot use any of the nodes at %s: %s", ", ".join(self.nodes.urls), found)
             self.trouble = found
             return
         self.trouble = self.since = None
@@ -154,6 +154,8 @@ async def _ask(session: aiohttp.ClientSession, url: str) -> _Listing | str:
     """Returns the node's listing, or the reason why there is none."""
     try:
         async with session.get(f"{url}/v1/cluster", allow_redirects=False) as response:
+            if response.status == 401:
+                return "status 401: the participant's token is missing or was rejected"
             if response.status != 200:
                 return f"status {response.status}"
             body = json_value(await limited_body(response, _ANSWER_LIMIT_BYTES))

@@ -114,7 +114,7 @@ class Participant(ServedManager):
     def reload(self) -> None:
         """Reloads the certificate files. If one is invalid, the error is logged and the old ones stay in use."""
         if self._tls is None:
-            _log.info("there are no certificates to reload")
+            _log.info("there are no certificates to reload; changing a token requires a restart")
             return
         try:
             reload(self._tls, self._settings)
@@ -122,7 +122,7 @@ class Participant(ServedManager):
         except SettingsError as error:
             _log.error("reload failed, keeping the current certificate: %s", error)
         else:
-            _log.info("the certificate and key were reloaded")
+            _log.info("the certificate and key were reloaded; changing a token or removing a CA requires a restart")
 
     async def stop(self) -> None:
         """Finishes the running batches, answers the remaining requests, and closes the manager."""

@@ -8,6 +8,7 @@ participants      /v1/participants
 probes            /v1/probes, the participants that cannot be reached
 flows             /v1/flows, the events with one key
 health  scrapes   /v1/cluster and the health checks; /metrics
+loaded_credentials   /v1/credentials, the tokens and certificates in effect
 members           /v1/members, voters and learners
 backup            /v1/backup and /v1/restore
 reconciliation    /v1/reconciliation, the progress after a restore

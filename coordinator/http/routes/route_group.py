@@ -17,6 +17,7 @@ from ...restore.changed_database import DatabaseChanges
 from ...restore.inquiry import Inquiry
 from ...restore.reused_name import NameCheck
 from ...serving.large_work import aside
+from ...tls import Tls
 from ..exchange import Request
 from ..parsing.requests import json_object
 from ..permissions import require_participants
@@ -31,6 +32,7 @@ class Parts:
 
     config: NodeConfig
     credentials: Credentials
+    tls: Tls
     driver: Driver
     requests: Requests
     ledger: Ledger

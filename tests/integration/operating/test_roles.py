@@ -62,6 +62,7 @@ MAY = {
     "GET /v1/participants": "mrcpo",
     "GET /v1/participants/{name}": "mrcpo",
     "GET /metrics": "mro",
+    "GET /v1/credentials": "mro",
     "GET /v1/members": "mro",
     "GET /v1/probes": "mro",
     "GET /v1/reconciliation": "mro",

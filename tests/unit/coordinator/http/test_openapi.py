@@ -193,6 +193,7 @@ CALLS: list[tuple[str, str, str, Any, int]] = [
     ("GET", "/v1/reconciliation", "/v1/reconciliation", None, 200),
     ("PUT", "/v1/reconciliation", "/v1/reconciliation", {"without": "null"}, 409),
     ("GET", "/v1/transactions", "/v1/transactions?key=none", None, 200),
+    ("GET", "/v1/credentials", "/v1/credentials", None, 200),
     ("GET", "/v1/probes", "/v1/probes", None, 200),
     ("GET", "/v1/overview", "/v1/overview", None, 200),
     ("POST", "/v1/nodes/{node}/kill", "/v1/nodes/n1/kill", None, 403),

@@ -1,0 +1,130 @@
+"""Reports incomplete rotations: nodes whose tokens or callers differ, and changed files that are not yet in effect."""
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from ..http_client import Caller, Unreachable
+from ..response_checks import CREDENTIALS, fits
+from .findings import Finding, Severity, finding
+
+Loaded = Mapping[str, Mapping[str, Any]]
+"""Each node's response to `GET /v1/credentials`, by node id."""
+
+_PATIENCE_S: Final = 5.0
+_EVERY_NODE: Final = "to every node, send each of them SIGHUP, and check their logs"
+
+
+async def look(caller: Caller, nodes: Mapping[str, str]) -> Loaded:
+    """Ask each node what it has loaded. `nodes` maps ids to URLs.
+
+    A node is left out if its version lacks the route, or if it does not respond or rejects the caller. The other
+    checks report the last two cases.
+    """
+
+    async def ask(url: str) -> Any:
+        try:
+            answer = await caller.once("GET", f"{url}/v1/credentials", within_s=_PATIENCE_S)
+        except Unreachable:
+            return None
+        return answer.body if answer.status == 200 and fits(answer.body, CREDENTIALS) else None
+
+    answers = await asyncio.gather(*map(ask, nodes.values()))
+    return {node: body for node, body in zip(nodes, answers, strict=True) if body is not None}
+
+
+def judge(said: Sequence[Mapping[str, Any]], loaded: Loaded, participants: Iterable[str]) -> Iterable[Finding]:
+    """The findings about credentials. `said` holds the nodes' responses to `GET /v1/cluster`."""
+    for says in said:
+        yield from _unapplied(says, loaded.get(says["node"], {}))
+    yield from _callers(said)
+    comparable = _with_same_secret(said, loaded)
+    tokens = {node: ", ".join(sorted(set(each["tokens"]))) or "none" for node, each in comparable.items()}
+    if len(set(tokens.values())) > 1:
+        yield finding(
+            "cluster",
+            Severity.WARNING,
+            "tokens_differ",
+            "the nodes accept different cluster tokens, so a new token may fail, or an old one may still grant full "
+            f"access. Fingerprints: {_listed(tokens)}",
+            f"copy the same token file {_EVERY_NODE}",
+        )
+    for name, sent in differing_participant_tokens(said, loaded, participants).items():
+        yield finding(
+            f"participant {name}",
+            Severity.WARNING,
+            "participant_tokens_differ",
+            "the nodes send different tokens to this participant, so its transactions may fail after a change of "
+            f"leader. Fingerprints: {_listed(sent)}",
+            f"copy the same participant-{name}.token (or participant_token_file, if it has no token of its own) "
+            f"{_EVERY_NODE}",
+        )
+
+
+def differing_participant_tokens(
+    said: Sequence[Mapping[str, Any]], loaded: Loaded, participants: Iterable[str]
+) -> dict[str, dict[str, str]]:
+    """The participants that get different tokens from different nodes, with the fingerprint of each node's token."""
+    comparable = _with_same_secret(said, loaded)
+    sent = {
+        name: {
+            node: each["participant_tokens"].get(name) or each["participant_token"] or "none"
+            for node, each in comparable.items()
+        }
+        for name in participants
+    }
+    return {name: by_node for name, by_node in sent.items() if len(set(by_node.values())) > 1}
+
+
+def _with_same_secret(said: Sequence[Mapping[str, Any]], loaded: Loaded) -> Loaded:
+    """The largest group of connected nodes. Fingerprints depend on the secret, which only connected nodes share."""
+    groups = ({row["id"] for row in says["nodes"] if row.get("reachable")} for says in said)
+    connected = max(groups, key=len, default=set[str]())
+    return {node: each for node, each in loaded.items() if node in connected}
+
+
+def _unapplied(says: Mapping[str, Any], loaded: Mapping[str, Any]) -> Iterable[Finding]:
+    where = f"node {says['node']}"
+    if says.get("reload_failed"):
+        yield finding(
+            where,
+            Severity.WARNING,
+            "reload_failed",
+            "the node rejected a certificate, token or callers file on the latest SIGHUP. It still uses the previous "
+            "contents, so a revoked token may still work, and the node may not start again",
+            "look for `reload failed` in the node's log, correct the file that it names, and send SIGHUP again",
+        )
+    elif changed := loaded.get("needs_reload"):
+        yield finding(
+            where,
+            Severity.WARNING,
+            "reload_needed",
+            f"the node still uses the previous contents of {', '.join(changed)}, so a revoked token or a replaced "
+            "certificate may still be in effect",
+            "send the node SIGHUP",
+        )
+    for setting in loaded.get("needs_restart", ()):
+        if setting == "secret_file":
+            what = "secret_file has changed. Once restarted, the node cannot connect to nodes that use the old secret"
+            todo = "give all nodes the same secret, and restart them in quick succession (`outlast help SECURITY`)"
+        else:
+            what = f"the node still trusts a CA that was removed from {setting}"
+            todo = "restart the node, because SIGHUP cannot remove a CA. Restart only one node at a time"
+        yield finding(where, Severity.WARNING, "restart_needed", what, todo)
+
+
+def _callers(said: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
+    digests = {says["node"]: str(says.get("callers_digest") or "none")[:16] for says in said}
+    if len(set(digests.values())) > 1:
+        yield finding(
+            "cluster",
+            Severity.WARNING,
+            "callers_differ",
+            "the nodes have loaded different callers, so a new token may fail or a revoked one may work: "
+            f"{_listed(digests)}",
+            f"copy the same callers file {_EVERY_NODE}",
+        )
+
+
+def _listed(by_node: Mapping[str, str]) -> str:
+    return "; ".join(f"{node} has {value}" for node, value in sorted(by_node.items()))

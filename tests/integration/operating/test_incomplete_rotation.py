@@ -1,0 +1,205 @@
+"""`outlast doctor` reports a rotation of tokens, secrets or certificates that was left unfinished."""
+
+import asyncio
+import os
+import re
+import signal
+from dataclasses import replace
+
+import pytest
+
+from outlast.cluster.doctor import cluster as doctor
+from outlast.cluster.doctor.findings import Report
+from outlast.cluster.http_client import Caller
+from outlast.cluster.local.cluster import LocalCluster
+from outlast.coordinator.__main__ import _reload
+from outlast.coordinator.config import ParticipantFiles
+from outlast.coordinator.reading.file_changes import changed, digests
+from tests.support.callers import make_callers, token_of
+from tests.support.certificates import TOKEN, Pki
+from tests.support.logs import Replicas
+from tests.support.nodes import configs, running
+from tests.support.waiting import eventually
+from tests.support.world import UNHURRIED
+
+NEW = "another-token-of-sixteen"
+SECRET = "0123456789abcdef"
+CODES = {"tokens_differ", "participant_tokens_differ", "callers_differ", "reload_needed", "restart_needed"}
+
+
+def write(path, *lines):
+    path.touch(mode=0o600)
+    path.write_text("\n".join(lines))
+
+
+async def examine(url, token, ca):
+    report = Report()
+    async with Caller([url], token=token, ca=ca) as caller:
+        doctor.judge(await doctor.look(caller), report, limit_s=60)
+    return [each for each in report.findings if each.code in CODES | {"reload_failed"}]
+
+
+class Site:
+    """The leader n1 and the follower n2, each with its own copy of every file, and the participant `stock`."""
+
+    def __init__(self, folder):
+        self.folder, self.pki, self.nodes = folder, Pki(folder), {}
+        self.callers = make_callers(folder, "ann=reader", "web=client").read_text()
+
+    def config(self, plain):
+        own = self.folder / plain.node
+        own.mkdir()
+        files = {"token": TOKEN, "secret": SECRET, "shared": TOKEN[::-1], "callers.toml": self.callers}
+        for name, text in {**files, "ca.pem": self.pki.ca.read_text()}.items():
+            write(own / name, text)
+        config = self.pki.configured(plain, self.pki.node(plain.node))
+        return replace(
+            config,
+            tls=replace(config.tls, ca=own / "ca.pem"),
+            token_file=own / "token",
+            secret_file=own / "secret",
+            callers_file=own / "callers.toml",
+            participant_token=files["shared"],
+            participant_token_file=own / "shared",
+            participants=ParticipantFiles(token_folder=own),
+        )
+
+    def sighup(self, *names):
+        for name in names:
+            _reload(self.nodes[name]._tls, self.nodes[name].credentials)
+
+    async def findings(self):
+        return await examine(self.nodes["n1"].config.me.url, token_of(self.folder, "ann"), self.pki.ca)
+
+    async def found(self):
+        return [(each.where, each.code) for each in await self.findings()]
+
+
+@pytest.fixture
+async def site(tmp_path):
+    site, replicas = Site(tmp_path), Replicas(nodes=("n1", "n2"))
+    one, two = map(site.config, configs(("n1", "n2", "n3"))[:2])
+    async with (
+        running(one, replicas.logs["n1"], ready=False) as leader,
+        running(two, replicas.logs["n2"], ready=False) as follower,
+        Caller([one.me.url], token=TOKEN, ca=site.pki.ca) as caller,
+    ):
+        site.nodes = {"n1": leader.node, "n2": follower.node}
+        replicas.lead("n1")
+        await eventually(lambda: leader.node.driver.leading)
+        registered = await caller.anywhere(
+            "PUT", "/v1/participants/stock", body={"url": "http://127.0.0.1:1"}, within_s=30
+        )
+        assert registered.status == 200, registered
+        assert await site.found() == []
+        yield site
+
+
+async def test_a_node_that_keeps_the_old_cluster_token(site):
+    write(site.folder / "n1" / "token", NEW)
+    write(site.folder / "n2" / "token", NEW, TOKEN)
+    site.sighup("n1", "n2")
+    (finding,) = await site.findings()
+    assert finding.code == "tokens_differ"
+    assert not any(secret in repr(finding) for secret in (NEW, TOKEN, SECRET))
+    write(site.folder / "n1" / "token", TOKEN, NEW)
+    site.sighup("n1")
+    assert await site.found() == [], "both nodes accept both tokens, so the order does not matter"
+
+
+@pytest.mark.parametrize("file", ["shared", "participant-stock.token"])
+async def test_a_follower_that_keeps_the_old_participant_token(site, file):
+    write(site.folder / "n1" / file, NEW)
+    site.sighup("n1")
+    assert await site.found() == [("participant stock", "participant_tokens_differ")]
+    write(site.folder / "n2" / file, NEW)
+    site.sighup("n2")
+    assert await site.found() == []
+
+
+async def test_the_token_of_an_unregistered_participant_may_differ(site):
+    write(site.folder / "n1" / "participant-retired.token", NEW)
+    site.sighup("n1")
+    assert await site.found() == []
+
+
+@pytest.mark.parametrize(
+    ("setting", "change"),
+    [
+        ("token_file", lambda site: write(site.folder / "n2" / "token", TOKEN, NEW)),
+        ("participant_token_file", lambda site: write(site.folder / "n2" / "shared", NEW)),
+        ("participants.token_folder", lambda site: write(site.folder / "n2" / "participant-stock.token", NEW)),
+        ("callers_file", lambda site: write(site.folder / "n2" / "callers.toml", site.callers.split("\n[web]")[0])),
+        ("tls.certificate", lambda site: site.pki.node("n2", days=100)),
+    ],
+)
+async def test_a_forgotten_sighup(site, setting, change):
+    change(site)
+    (finding,) = await site.findings()
+    assert (finding.where, finding.code, f"contents of {setting}," in finding.what) == (
+        "node n2",
+        "reload_needed",
+        True,
+    )
+    site.sighup("n2")
+    assert ("node n2", "reload_needed") not in await site.found()
+
+
+async def test_a_rejected_file_is_reported_once(site):
+    write(site.folder / "n2" / "token", "")
+    site.sighup("n2")
+    assert await site.found() == [("node n2", "reload_failed")]
+
+
+async def test_a_removed_ca_needs_a_restart(site, caplog):
+    file, old, other = site.folder / "n2" / "ca.pem", site.pki.ca.read_text(), Pki(site.folder / "other").ca.read_text()
+    write(file, old, other)
+    site.sighup("n2")
+    assert await site.found() == []
+    write(file, old)
+    assert await site.found() == [("node n2", "restart_needed")]
+    site.sighup("n2")
+    assert await site.found() == [("node n2", "restart_needed")]
+    assert "tls.ca has changed, but the removal of a CA takes effect only when the node restarts" in caplog.text
+
+
+async def test_files_may_be_deleted_after_startup(site):
+    for name in ("token", "secret", "shared", "callers.toml", "ca.pem"):
+        (site.folder / "n2" / name).unlink()
+    assert await site.found() == []
+
+
+async def test_a_pipe_is_not_read_again(tmp_path):
+    os.mkfifo(tmp_path / "pipe")
+    async with asyncio.timeout(30):
+        current = await asyncio.to_thread(digests, {"token_file": [tmp_path / "pipe"]})
+    assert changed({"token_file": b"loaded"}, current) == []
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(240)
+async def test_a_new_secret_needs_a_restart(tmp_path):
+    cluster = LocalCluster(tmp_path / "c", tls=True, settings=UNHURRIED)
+    cluster.lay_out()
+    write(cluster.data / "secret", SECRET)
+    for node in cluster.nodes:
+        file = cluster.data / node / "node.toml"
+        file.write_text(re.sub("(?m)^secret = .*", 'secret_file = "../secret"', file.read_text()))
+    async with cluster:
+        leader = (await cluster.wait_for_leader()).node
+        follower = next(node for node in cluster.nodes if node != leader)
+
+        async def found():
+            return {(each.where, each.code) for each in await examine(cluster.url(leader), cluster.token, cluster.ca)}
+
+        assert await found() == set()
+        write(cluster.data / "secret", NEW)
+        process = cluster.process(leader)
+        os.kill(process.pid, signal.SIGHUP)
+        await eventually(lambda: "a new secret takes effect only when" in process.program.log.read_text(), "a warning")
+        assert await found() == {(f"node {node}", "restart_needed") for node in cluster.nodes}
+
+        # The restarted node's fingerprints change with the secret, which must not look like different tokens.
+        await cluster.kill(follower)
+        await cluster.start_node(follower)
+        assert await found() == {(f"node {node}", "restart_needed") for node in cluster.nodes if node != follower}
