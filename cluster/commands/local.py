@@ -182,7 +182,7 @@ async def _announce(cluster: LocalCluster, arguments: argparse.Namespace) -> Non
     _print_table(rows, (10,))
     print(f"\nWeb UI: {leader.url}/")
     if cluster.token is not None:
-        print(f"  the web UI asks for the token in {cluster.data / 'tls' / 'token'}")
+        print(f"  the web UI asks for the token in {cluster.token_file or 'node.toml'}")
     where = _where(arguments.data)
     print("\nTry it" + ("" if arguments.detach else ", in another shell") + ":")
     if arguments.shop:

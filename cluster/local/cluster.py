@@ -157,6 +157,11 @@ class LocalCluster:
         return next(iter(self._laid_out().values())).token
 
     @property
+    def token_file(self) -> Path | None:
+        """The file that holds the token, unless the configuration contains the token itself."""
+        return next(iter(self._laid_out().values())).token_file
+
+    @property
     def ca(self) -> Path | None:
         """The nodes' CA file, or None if they use plain HTTP or certificates from a public CA."""
         tls = next(iter(self._laid_out().values())).tls
@@ -248,7 +253,7 @@ class LocalCluster:
                 return Row(id=name, url=url)
             return Row(id=name, url=url, pid=identity.pid, started=identity.started)
 
-        token_file = next(iter(self._laid_out().values())).token_file
+        token_file = self.token_file
         write_running(
             self.data,
             Running(

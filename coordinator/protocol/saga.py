@@ -112,6 +112,9 @@ class Saga:
             if not refusals and (pivot is None or pivot.resolved is None):
                 return None  # the pivot's participant is already being asked
             reason, retryable = txn.closing, txn.closing.startswith(_TIMEOUT)
+            if retryable and refusals and refusals[0].started:
+                # A person has refused after the deadline. Reporting a timeout would make the submitter ask again.
+                reason, retryable = f"{refusals[0].branch} refused: {refusals[0].reason}", False
         elif refusals:
             reason = f"{refusals[0].branch} refused: {refusals[0].reason}"
             retryable = all(refusal.retryable for refusal in refusals)

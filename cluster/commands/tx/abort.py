@@ -152,6 +152,13 @@ async def _abort(arguments: argparse.Namespace, caller: Caller) -> int:
         return OK
     if txn["decision"] == "commit":
         return complain(f"{txn['gid']} cannot be aborted: its commit was decided already", FAILED)
+    pending = [row["branch"] for row in txn["branches"] if row.get("kind") == "pivot" and row["state"] == "started"]
+    if txn.get("closing") and pending:
+        return complain(
+            f"{txn['gid']} is not cancelled: its pivot is waiting for an answer, and an approval still commits the "
+            f"saga. To stop it, refuse the step: outlast tx complete {txn['gid']} {pending[0]} --refused REASON",
+            UNKNOWN,
+        )
     if txn.get("closing"):
         return complain(
             f"{txn['gid']} is not cancelled yet: the cluster is asking the participant whether the pivot is done. If "

@@ -55,6 +55,13 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
         raise NotANode(
             f"the server is not an Outlast node: {txn['gid']} is shown without the branch {arguments.branch}"
         )
+    earlier = branch.get("resolved")
+    if arguments.note and earlier and (earlier["note"] or "").split() != arguments.note.split():
+        complain(
+            f"warning: this branch was already resolved at {earlier['at']}, so your note was not stored. If someone "
+            "else resolved it, check that the manual work was not done twice",
+            OK,
+        )
     name = branch["participant"]
     # Running a saga step requires its payload, which this response does not include.
     can_tell = not (is_saga(txn) and arguments.outcome == "commit")

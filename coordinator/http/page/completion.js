@@ -103,6 +103,8 @@ export async function showLink() {
     isGrave: false,
     isAlone: true,
     send: (body) => ask(path("complete"), { method: "POST", body }).catch(({ code }) => {
+      const hasNote = typeof body === "string";
+      if (code === "no_result" && !hasNote) throw new Error("This request needs more than an approval. Add a note, and send the answer again.");
       throw new Error(REFUSALS[code] ?? "Your answer may not have arrived. Please send it again.");
     }),
   });

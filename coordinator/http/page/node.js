@@ -34,6 +34,7 @@ export const forgetToken = () => sessionStorage.removeItem(TOKEN);
  * skipped. A string `body` must already be JSON.
  */
 export async function ask(path, { method = "GET", body, patienceMs = PATIENCE_MS } = {}) {
+  let doubt = "";
   for (const place of [base, ...nodes.filter((url) => url !== base)]) {
     let response;
     try {
@@ -46,14 +47,17 @@ export async function ask(path, { method = "GET", body, patienceMs = PATIENCE_MS
         cache: "no-store",
       });
     } catch {
+      if (method !== "GET") doubt = " A node that did not respond may have received the request, so it may still take effect.";
       continue;
     }
     base = place;
     const answer = await response.text().then(parsed).catch(() => ({}));
     if (response.ok) return answer;
-    throw new Trouble(response.status, answer.detail ?? `The proxy responded with status ${response.status}.`, answer.code);
+    const detail = answer.detail ?? `The proxy responded with status ${response.status}.`;
+    const isInDoubt = doubt && response.status >= 500;
+    throw new Trouble(response.status, isInDoubt ? `${detail.replace(/\.$/, "")}.${doubt}` : detail, answer.code);
   }
-  throw new Trouble(0, "No node responds.");
+  throw new Trouble(0, `No node responds.${doubt}`);
 }
 
 function headers(body) {

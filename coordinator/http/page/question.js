@@ -8,27 +8,34 @@ let finish = () => {};
 /**
  * Show the dialog, and call `act` with the form's fields when the user confirms. If `act` fails, the dialog stays open
  * and shows the error. Resolves to the result of `act`, or to undefined if the user cancels. `isAlone` means that there
- * is no page behind the dialog to return to.
+ * is no page behind the dialog to return to. `subject` names the transaction that the dialog is about, and makes the
+ * dialog close when the user navigates away.
+ *
+ * A request that has been sent cannot be taken back, so the dialog stays open until `act` has finished.
  */
-export function question({ title, text, yes, fields = [], act, isGrave = true, isAlone = false }) {
+export function question({ title, text, yes, fields = [], act, isGrave = true, isAlone = false, subject }) {
   const dialog = byId("question");
   if (dialog.open) return Promise.resolve(undefined);
   finish();
   const form = dialog.querySelector("form");
   const trouble = byId("question-trouble");
   const button = byId("question-yes");
+  const cancel = byId("question-no");
+  const open = () => dialog[isAlone ? "show" : "showModal"]();
+  const about = subject ? [make("p", { class: "gid" }, subject)] : [];
   byId("question-title").textContent = title;
-  byId("question-text").replaceChildren(...text.map((each) => make("p", {}, each)), ...fields);
+  byId("question-text").replaceChildren(...about, ...text.map((each) => make("p", {}, each)), ...fields);
   button.textContent = yes;
   button.className = isGrave ? "danger" : "main";
   trouble.hidden = true;
-  byId("question-no").hidden = isAlone;
+  cancel.hidden = isAlone;
   return new Promise((resolve) => {
     let answer;
     const submit = async (event) => {
       event.preventDefault();
       if (button.disabled) return;
-      button.disabled = true;
+      button.disabled = cancel.disabled = true;
+      button.textContent = "Sending …";
       trouble.hidden = true;
       try {
         answer = (await act(Object.fromEntries(new FormData(form)))) ?? true;
@@ -37,7 +44,8 @@ export function question({ title, text, yes, fields = [], act, isGrave = true, i
         trouble.textContent = error.message;
         trouble.hidden = false;
       } finally {
-        button.disabled = false;
+        button.disabled = cancel.disabled = false;
+        button.textContent = yes;
       }
     };
     const listening = new AbortController();
@@ -47,10 +55,12 @@ export function question({ title, text, yes, fields = [], act, isGrave = true, i
       resolve(answer);
     };
     form.addEventListener("submit", submit, { signal });
-    byId("question-no").addEventListener("click", () => dialog.close(), { signal });
-    dialog.addEventListener("close", () => dialog.open || finish(), { signal });
-    dialog[isAlone ? "show" : "showModal"]();
-    (dialog.querySelector("input, select") ?? byId("question-no")).focus();
+    cancel.addEventListener("click", () => dialog.close(), { signal });
+    if (subject) addEventListener("hashchange", () => button.disabled || dialog.close(), { signal });
+    // A page cannot always stop the Escape key from closing a dialog, but it can open the dialog again.
+    dialog.addEventListener("close", () => dialog.open || (button.disabled ? open() : finish()), { signal });
+    open();
+    (dialog.querySelector("input, select") ?? cancel).focus();
   });
 }
 

@@ -109,7 +109,7 @@ function table(caption, kind, columns, heads, rows) {
 /** The transaction's timestamps, in order. */
 export function dates(txn) {
   const found = [["Began", txn.started_at], ["Decided", txn.decided_at], ["Ended", txn.ended_at],
-    ["Acknowledged", txn.acknowledged_at], ["Must be decided by", txn.decision === null && txn.expires_at]].filter(([, date]) => date);
+    ["Acknowledged", txn.acknowledged_at], ["Must be decided by", txn.decision === null && !txn.closing && txn.expires_at]].filter(([, date]) => date);
   return make("dl", { class: "dates" }, found.map(([name, date], index) => make("div", {},
     make("dt", {}, name),
     make("dd", {}, make("time", { datetime: date, title: date }, clock(date, 3)),

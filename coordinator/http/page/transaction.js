@@ -57,8 +57,7 @@ function summary(txn) {
   const names = listed([...new Set(txn.branches.map((branch) => branch.participant).filter(Boolean))]);
   const what = `${kind}${names && ` across ${names}`}.`;
   if (txn.decision === null) {
-    const why = txn.closing ? ` It is being cancelled: ${txn.closing}.` : "";
-    return [`${what} It is not decided yet, and began `, age(txn.started_at, "", " ago"), `.${why}`];
+    return [`${what} It is not decided yet, and began `, age(txn.started_at, "", " ago"), `.${closing(txn)}`];
   }
   const how = txn.decision === "commit" ? "Committed" : "Aborted";
   const why = txn.reason ? `: ${txn.reason}` : "";
@@ -68,8 +67,20 @@ function summary(txn) {
   return `${what} ${how} after ${between(txn.started_at, txn.decided_at ?? txn.ended_at)}${why}. ${end}`;
 }
 
+/** The pivot, if it is waiting for a person. Only that person's answer can then decide the saga. */
+const pendingApproval = (txn) => txn.branches.find((each) => each.kind === "pivot" && each.state === "started")?.branch;
+
+const onlyByRefusal = (step) => `An approval of the step ${step} still commits this saga. To stop it, refuse that step.`;
+
+function closing(txn) {
+  if (!txn.closing) return "";
+  const step = pendingApproval(txn);
+  return step ? ` An attempt to abort it has had no effect (${txn.closing}). ${onlyByRefusal(step)}`
+    : ` It will be compensated unless its pivot is done, in which case it commits (${txn.closing}).`;
+}
+
 function heuristic(txn) {
-  const seen = txn.acknowledged_at ? " It was acknowledged." : " It stays in the list until it is acknowledged.";
+  const seen = txn.acknowledged_at ? " It was acknowledged." : " It stays under Needs attention until it is acknowledged.";
   return {
     contradicted: "A participant reports a state that contradicts the decision. Inspect its database.",
     mixed: `A branch was resolved manually, contrary to the decision.${seen}`,
@@ -135,7 +146,7 @@ function actions(txn, changed) {
   const button = (text, act) => make("button", { type: "button", "data-key": text, on: {
     click: () => act(txn).then(changed) } }, text);
   return [
-    may("abort") && txn.decision === null && button("Abort …", abort),
+    may("abort") && txn.decision === null && !txn.closing && button("Abort …", abort),
     may("acknowledge") && txn.heuristic && txn.heuristic !== "contradicted" && !txn.acknowledged_at
       && button("Acknowledge …", acknowledge),
   ].filter(Boolean);
@@ -143,12 +154,24 @@ function actions(txn, changed) {
 
 const path = (txn, action) => `/v1/transactions/${encodeURIComponent(txn.gid)}/${action}`;
 
+const subjectOf = (txn) => (txn.key ? `${txn.key} (${txn.gid})` : txn.gid);
+
 function abort(txn) {
+  const step = pendingApproval(txn);
+  const hasPivot = txn.branches.some((each) => each.kind === "pivot");
   return question({
     title: "Abort this transaction?",
-    text: ["Participants roll back or compensate their work. If the transaction has already committed, it stays committed."],
+    subject: subjectOf(txn),
+    text: step ? ["Aborting has no effect while the saga's pivot is waiting for an answer.", onlyByRefusal(step)] : [
+      "Participants roll back or compensate their work.",
+      hasPivot ? "If the saga's pivot is already done, the saga commits instead."
+        : "If the transaction has already committed, it stays committed.",
+    ],
     yes: "Abort it",
-    act: () => ask(path(txn, "abort"), { method: "POST" }),
+    act: async () => {
+      const { decision } = await ask(path(txn, "abort"), { method: "POST" });
+      if (decision === "commit") throw new Error("The transaction was not aborted, because it has already committed.");
+    },
   });
 }
 
@@ -171,28 +194,43 @@ function instructions(txn) {
 
 function resolve(txn, branch) {
   const isSaga = txn.protocol === "saga";
-  const outcome = make("select", { required: "" },
-    make("option", { value: "commit" }, isSaga ? "done" : "committed"),
-    make("option", { value: "abort" }, isSaga ? "compensated, or never done" : "aborted"));
-  outcome.value = txn.decision ?? ""; // an answer that decides the saga has no default
+  const states = !isSaga ? { commit: "committed", abort: "rolled back" }
+    : txn.decision === "abort" ? { commit: "the step is still in effect", abort: "the step is compensated, or never ran" }
+    : { commit: "the step is done", abort: "the step is not done" };
+  const choices = Object.entries(states).map(([value, text]) =>
+    make("option", { value }, txn.decision && txn.decision !== value ? `${text} (contrary to the decision)` : text));
+  // No answer is preselected, because each one is a claim about a database that the operator must have checked.
+  const outcome = make("select", { required: "" }, make("option", { value: "" }, "please choose"), choices);
   return question({
     title: `Was the ${isSaga ? "step" : "branch"} ${branch} resolved manually?`,
+    subject: subjectOf(txn),
     text: instructions(txn),
     fields: [
       field("outcome", "State in the database", outcome),
       field("note", "Note (optional)", make("input", { maxlength: "500", autocomplete: "off" })),
     ],
     yes: "Record it",
-    act: ({ outcome: chosen, note }) => ask(path(txn, "resolve"), {
-      method: "POST", body: { branch, outcome: chosen, ...(note && { note }) },
-    }),
+    act: async ({ outcome: chosen, note }) => {
+      await requireUnresolved(txn, branch);
+      await ask(path(txn, "resolve"), { method: "POST", body: { branch, outcome: chosen, ...(note && { note }) } });
+    },
   });
+}
+
+/** A node accepts a repeated resolution as a retry, but it may mean that two operators have done the same work. */
+async function requireUnresolved({ gid }, name) {
+  const { branches } = await ask(`/v1/transactions/${encodeURIComponent(gid)}`);
+  const earlier = branches.find((each) => each.branch === name)?.resolved;
+  if (!earlier) return;
+  throw new Error(`A resolution was already recorded at ${clock(earlier.at)}${earlier.note ? ` (${earlier.note})` : ""}. `
+    + "If someone else recorded it, check that the manual work was not done twice.");
 }
 
 function complete(txn, name) {
   const mayRefuse = txn.branches.find((each) => each.branch === name)?.kind !== "retry";
   return askHowItEnded({
-    title: `How did the step ${name} end?`,
+    title: `${mayRefuse ? "Complete or refuse" : "Complete"} the step ${name}`,
+    subject: subjectOf(txn),
     text: [mayRefuse ? "The saga continues if the step is done, and is compensated if it is refused. The answer is final."
       : "The saga continues with the next step. The answer is final."],
     mayRefuse,
@@ -215,6 +253,7 @@ function json(result) {
 function acknowledge(txn) {
   return question({
     title: "Acknowledge this transaction?",
+    subject: subjectOf(txn),
     text: ["A branch was resolved manually. Once acknowledged, the transaction no longer needs attention and will expire normally."],
     yes: "Acknowledge",
     act: () => ask(path(txn, "acknowledge"), { method: "POST" }),

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from outlast.cluster.cli import main
 from outlast.cluster.local.cluster import LocalCluster
 from outlast.coordinator.client import Client
 from outlast.coordinator.config import Limits
@@ -374,6 +375,106 @@ async def test_an_operator_decides_a_saga_whose_pivot_does_not_answer(tab, node,
     await tab.run("document.querySelector('[name=outcome]').value = 'commit'")
     await tab.click("Record it")
     await tab.sees("Committed after")
+
+
+async def waiting_for_approval(node, scripted, *, kind="step", key=None):
+    scripted.rule = on("do", saying({"state": "started"}), on("halt", saying({"state": "started"})))
+    await node.register("people", scripted.url)
+    branches = [{"participant": "people", "kind": kind}]
+    gid = await submitted(node, protocol="saga", branches=branches, wait="none", timeout_s=3600, key=key)
+    await eventually(lambda: node.node.driver.tally(gid).steps)
+    return gid
+
+
+async def test_an_abort_does_not_promise_to_stop_a_pending_pivot(tab, node, scripted, capsys):
+    gid = await waiting_for_approval(node, scripted, kind="pivot")
+    await tab.go(f"{node.url}/#/tx/{gid}")
+    await tab.click("Abort …")
+    await tab.sees("Aborting has no effect")
+    await tab.click("Cancel")
+    assert await asyncio.to_thread(main, ["tx", "abort", gid, "--url", node.url]) == 3
+    assert f"outlast tx complete {gid} people --refused REASON" in capsys.readouterr().err
+    await tab.sees("An attempt to abort it has had no effect")
+    await tab.sees("To stop it, refuse that step")
+    assert "Must be decided by" not in await tab.run("document.body.innerText")
+
+
+async def test_a_dialog_names_its_transaction_and_closes_on_navigation(tab, node, scripted):
+    dan, eve = [await waiting_for_approval(node, scripted, key=key) for key in ("dan", "eve")]
+    await tab.go(f"{node.url}/#/tx/{dan}")
+    await tab.sees(dan)
+    await tab.run(f"location.hash = '#/tx/{eve}'")
+    await tab.sees(eve)
+    await tab.click("Abort …")
+    await tab.sees(f"eve ({eve})")
+    await tab.run("history.back()")
+    await tab.until("!document.getElementById('question').open")
+
+    await tab.sees(dan)
+    await tab.click("Abort …")
+    await node.call("POST", f"/v1/transactions/{dan}/branches/people/complete", {})
+    await tab.sees("Committed after")
+    await tab.click("Abort it")
+    await tab.sees("was not aborted, because it has already committed")
+    assert (await node.show(eve))["decision"] is None
+
+
+HOLD_POSTS = """{
+    const send = fetch;
+    const held = new Promise((_, reject) => { window.fail = reject; });
+    window.fetch = (url, options) => (options.method === "POST" ? held : send(url, options));
+}"""
+
+
+async def test_a_request_that_was_sent_cannot_be_cancelled(tab, node, scripted):
+    gid = await waiting_for_approval(node, scripted)
+    await tab.go(f"{node.url}/#/tx/{gid}")
+    await tab.click("Abort …")
+    await tab.run(HOLD_POSTS)
+    await tab.click("Abort it")
+    await tab.sees("Sending …")
+    assert await tab.run("document.getElementById('question-no').disabled")
+    await tab.run("document.getElementById('question').close()")  # as the Escape key does
+    await tab.sees("Sending …")
+    await tab.run("fail(new Error('no response'))")
+    await tab.sees("it may still take effect")
+    await tab.click("Cancel")
+    await tab.until("!document.getElementById('question').open")
+
+
+async def test_a_second_resolution_is_pointed_out(tab, node, scripted, capsys):
+    await node.register("stock", scripted.url)
+    scripted.rule = on("commit", hang)
+    gid = await submitted(node, "stock")
+    await tab.go(f"{node.url}/#/tx/{gid}")
+    await tab.click("Resolve …")
+    assert await tab.run("document.querySelector('[name=outcome]').validity.valueMissing")
+    await tab.run("document.querySelector('[name=outcome]').value = 'commit'")
+    words = ["tx", "resolve", gid, "--branch", "stock", "--commit", "--url", node.url, "--note"]
+    for note, is_warned in (("by Ann", False), ("by Ann", False), ("by Bob", True)):
+        assert await asyncio.to_thread(main, [*words, note]) == 0
+        assert ("your note was not stored" in capsys.readouterr().err) == is_warned
+    await tab.click("Record it")
+    await tab.sees("(by Ann). If someone else recorded it")
+
+
+async def test_a_signed_form_asks_for_a_note_that_a_later_step_needs(tab, scripted):
+    scripted.rule = on("do", saying({"state": "started"}))
+    note = {"note": {"$result": "people", "at": "/note"}}
+    branches = [{"participant": "people"}, {"branch": "pay", "participant": "people", "payload": note}]
+    async with running(configs(token=TOKEN)[0]) as node:
+        await node.register("people", scripted.url)
+        gid = await submitted(node, protocol="saga", branches=branches, wait="none", timeout_s=3600)
+        await eventually(lambda: node.node.driver.tally(gid).steps)
+        link = await node.call("POST", f"/v1/transactions/{gid}/branches/people/address", {})
+        await tab.go(node.url + link.json["page"])
+        await tab.until("document.activeElement.name === 'how'")
+        await tab.run(CHOOSE.format("done"))
+        await tab.click("Send the answer")
+        await tab.sees("Add a note")
+        await tab.run("document.querySelector('[name=result]').value = 'fine'")
+        await tab.click("Send the answer")
+        await tab.sees("Your answer has arrived")
 
 
 async def test_the_cause_of_a_failure_is_shown(tab: Tab, node: RunningNode, scripted: ScriptedParticipant) -> None:

@@ -380,6 +380,14 @@ def test_a_pivot_that_takes_too_long_is_asked():
     assert (txn.closing, sent(txn)) == ("timeout: took too long: p", {"halt p"})
 
 
+def test_a_late_refusal_by_a_person_is_not_reported_as_a_timeout():
+    txn = went_on(begun({"p": (PIVOT, ())}, for_ms={"p": 30}), expired=True, at=130)
+    by_person = went_on(txn, Refused(gid=GID, branch="p", reason="too expensive", started=True))
+    assert (by_person.decision, by_person.reason, by_person.retryable) == (ABORT, "p refused: too expensive", False)
+    halted = went_on(txn, refused("p", "never done"))
+    assert (halted.decision, halted.reason, halted.retryable) == (ABORT, "timeout: took too long: p", True)
+
+
 def test_a_retry_step_has_no_limit_that_could_hide_the_end_of_a_wait():
     plan = {"p": (PIVOT, ()), "r": (RETRY, ("p",)), "w": (WAIT, ("p",))}
     txn = went_on(begun(plan, for_ms={"r": 1, "w": 40}), *done("p"), at=200)
