@@ -296,7 +296,7 @@ class Tls:
             self.authorities[setting] |= loaded
 
     def changed_files(self) -> list[str]:
-        """The settings whose certificate files have changed since they were last loaded."""
+        """The settings whose certificates or keys have changed since they were last loaded."""
         return changed(self.digests, _digests(self.config))
 
     def removed_authorities(self) -> list[str]:
@@ -323,7 +323,11 @@ def _files(config: NodeConfig) -> dict[str, Path]:
 
 
 def _digests(config: NodeConfig) -> dict[str, bytes]:
-    return digests({setting: [path] for setting, path in _files(config).items()})
+    files: dict[str, list[Path | None]] = {setting: [path] for setting, path in _files(config).items()}
+    files["participants.key"] = [config.participants.key]
+    if config.tls is not None:
+        files |= {"tls.key": [config.tls.key], "tls.api_key": [config.tls.api_key]}
+    return digests(files)
 
 
 def _authorities(config: NodeConfig) -> dict[str, frozenset[x509.Certificate]]:

@@ -50,6 +50,7 @@ class NodeFacts:
     says: dict[str, Any] | None = None
     trouble: str | None = None
     has_bad_certificate: bool = False
+    rejects_token: bool = False
 
 
 @dataclass(slots=True, kw_only=True)
@@ -123,6 +124,7 @@ async def look(caller: Caller) -> ClusterFacts:
                 fresh += [str(row["url"]).rstrip("/") for row in answer.body["nodes"]]
             else:
                 node.trouble = answer.trouble if answer.status != 200 else "the server is not an Outlast node"
+                node.rejects_token = answer.status == 401
         facts.nodes.append(node)
     try:
         facts.participants = (await _get(caller, facts, "/v1/participants", PARTICIPANTS))["participants"]
@@ -353,6 +355,11 @@ def _remedy_for_no_leader(facts: ClusterFacts, empty: Sequence[str]) -> str:
 def _remedy_for_silence(node: NodeFacts, *, is_learner: bool) -> str:
     if node.has_bad_certificate:
         return "the node is running: replace its certificate and send it SIGHUP, or correct --ca"
+    if node.rejects_token:
+        return (
+            "the node is running, but rejects a token that other nodes accept: give it the same token file and "
+            "callers file as the others, and send it SIGHUP"
+        )
     if is_learner:
         return (
             "the node is a learner: if it is permanently gone, remove its [[nodes]] entry from the configuration files"

@@ -47,7 +47,7 @@ def judge(said: Sequence[Mapping[str, Any]], loaded: Loaded, participants: Itera
             "tokens_differ",
             "the nodes accept different cluster tokens, so a new token may fail, or an old one may still grant full "
             f"access. Fingerprints: {_listed(tokens)}",
-            f"copy the same token file {_EVERY_NODE}",
+            f"copy the token file that you edited last {_EVERY_NODE}",
         )
     for name, sent in differing_participant_tokens(said, loaded, participants).items():
         yield finding(

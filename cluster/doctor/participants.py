@@ -84,7 +84,8 @@ async def _look(caller: Caller, name: str, url: str, cluster: str | None) -> Par
         return facts
     body = answer.body
     if answer.status != 200:
-        facts.trouble, facts.cause = answer.trouble, cause_in(body)
+        advice = "; give the doctor the participant's current token with --participant-token-file"
+        facts.trouble, facts.cause = answer.trouble + (advice if answer.status == 401 else ""), cause_in(body)
         return facts
     if not isinstance(body, dict) or not isinstance(body.get("branches"), list):
         facts.trouble = "the response to GET /branches has status 200, but no array named `branches`"

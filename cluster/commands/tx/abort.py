@@ -13,7 +13,7 @@ from ..options import show_examples
 from ..terminal import FAILED, OK, UNKNOWN, USAGE, complain
 from .bulk import EACH_WITHIN_S, FAILURES, apply_to_all, objection, some
 from .listing import add_filters, attempts_with_key, filters_of, mention_latest_attempt, pages, require_registered
-from .output import PATIENCE_S, a_gid, a_key, is_saga, key_of, not_yet, path_to, print_as_asked
+from .output import PATIENCE_S, a_gid, a_key, is_saga, key_of, not_yet, path_to, pending_approval, print_as_asked
 
 _ENDS: Final = {
     "cancelled": ("cancelled", OK),
@@ -152,11 +152,10 @@ async def _abort(arguments: argparse.Namespace, caller: Caller) -> int:
         return OK
     if txn["decision"] == "commit":
         return complain(f"{txn['gid']} cannot be aborted: its commit was decided already", FAILED)
-    pending = [row["branch"] for row in txn["branches"] if row.get("kind") == "pivot" and row["state"] == "started"]
-    if txn.get("closing") and pending:
+    if pivot := pending_approval(txn):
         return complain(
             f"{txn['gid']} is not cancelled: its pivot is waiting for an answer, and an approval still commits the "
-            f"saga. To stop it, refuse the step: outlast tx complete {txn['gid']} {pending[0]} --refused REASON",
+            f"saga. To stop it, refuse the step: outlast tx complete {txn['gid']} {pivot} --refused REASON",
             UNKNOWN,
         )
     if txn.get("closing"):

@@ -38,7 +38,9 @@ def print_transaction(txn: dict[str, Any]) -> None:
         print(f"  reason: {one_line(txn['reason'])}")
     if txn.get("retryable"):
         print("  retryable: the client may try again with a new transaction")
-    if txn.get("closing"):
+    if pivot := pending_approval(txn):
+        print(f"  the answer to its pivot {pivot} decides the saga; neither a timeout nor an abort can stop it")
+    elif txn.get("closing"):
         print(f"  will be compensated unless its pivot is done: {one_line(txn['closing'])}")
     if is_saga(txn) and txn["branches"]:  # an expired transaction keeps its outcome, but no branches
         for line in table((_HEADS, *_rows(txn))):
@@ -105,11 +107,18 @@ def is_saga(txn: dict[str, Any]) -> bool:
     return txn.get("protocol") == "saga"
 
 
+def pending_approval(txn: dict[str, Any]) -> str | None:
+    """The name of the saga's pivot, if it is waiting for someone to complete or refuse it."""
+    pivots = (row for row in txn["branches"] if row.get("kind") == "pivot")
+    return next((row["branch"] for row in pivots if row["state"] == "started"), None)
+
+
 def _dates(txn: dict[str, Any]) -> str:
     at = txn["ended_at"] or txn["decided_at"]
     if at:
         return f", {'ended' if txn['ended_at'] else 'decided'} {at}"
-    return f", compensated if undecided by {txn['expires_at']}" if is_saga(txn) and txn.get("expires_at") else ""
+    may_time_out = is_saga(txn) and txn.get("expires_at") and not pending_approval(txn)
+    return f", compensated if undecided by {txn['expires_at']}" if may_time_out else ""
 
 
 def _print_branches(txn: dict[str, Any]) -> None:

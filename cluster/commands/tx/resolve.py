@@ -45,7 +45,8 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
     # An unusable token file must fail the command before anything is recorded.
     token_file, ca = participant_access(arguments) if arguments.tell else (None, None)
     common, own = participant_tokens(arguments, token_file)
-    had_ended = arguments.tell and await _is_ended_saga(caller, arguments.gid)
+    before = await _look_up(caller, arguments.gid)
+    had_ended = before is not None and is_saga(before) and before["ended_at"] is not None
     path = path_to(arguments.gid, "/resolve")
     body = {"branch": arguments.branch, "outcome": arguments.outcome, "note": arguments.note}
     answer = await caller.anywhere("POST", path, body=body, within_s=PATIENCE_S)
@@ -55,13 +56,8 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
         raise NotANode(
             f"the server is not an Outlast node: {txn['gid']} is shown without the branch {arguments.branch}"
         )
-    earlier = branch.get("resolved")
-    if arguments.note and earlier and (earlier["note"] or "").split() != arguments.note.split():
-        complain(
-            f"warning: this branch was already resolved at {earlier['at']}, so your note was not stored. If someone "
-            "else resolved it, check that the manual work was not done twice",
-            OK,
-        )
+    if before is not None:
+        _warn_of_repetition(arguments, before)
     name = branch["participant"]
     # Running a saga step requires its payload, which this response does not include.
     can_tell = not (is_saga(txn) and arguments.outcome == "commit")
@@ -93,10 +89,21 @@ def _if_not_done_yet(txn: dict[str, Any], outcome: str) -> str:
     )
 
 
-async def _is_ended_saga(caller: Caller, gid: str) -> bool:
-    """Whether the transaction is a saga that has ended. Errors are left to the request that follows."""
+def _warn_of_repetition(arguments: argparse.Namespace, before: dict[str, Any]) -> None:
+    """A node accepts a repeated resolution as a retry, but it may mean that two operators have done the same work."""
+    for row in before["branches"]:
+        if row["branch"] == arguments.branch and "resolved" in row:
+            complain(
+                f"warning: this branch was already resolved at {row['resolved']['at']}, and that record is kept. If "
+                "someone else resolved it, check that the work is not done twice",
+                OK,
+            )
+
+
+async def _look_up(caller: Caller, gid: str) -> dict[str, Any] | None:
+    """The transaction, or None after an error response, which is left to the request that follows."""
     answer = await caller.anywhere("GET", path_to(gid), within_s=PATIENCE_S)
-    return answer.status == 200 and is_saga(txn := transaction(answer)) and txn["ended_at"] is not None
+    return transaction(answer) if answer.status == 200 else None
 
 
 async def _lacks_record(direct: Caller, url: str, gid: str, step: str) -> bool:

@@ -106,10 +106,14 @@ function table(caption, kind, columns, heads, rows) {
         cells.map((cell) => make("td", {}, cell)))))));
 }
 
+/** The pivot, if it is waiting for a person. Only that person's answer can then decide the saga. */
+export const pendingApproval = (txn) => txn.branches.find((each) => each.kind === "pivot" && each.state === "started")?.branch;
+
 /** The transaction's timestamps, in order. */
 export function dates(txn) {
+  const mayTimeOut = txn.decision === null && !txn.closing && !pendingApproval(txn);
   const found = [["Began", txn.started_at], ["Decided", txn.decided_at], ["Ended", txn.ended_at],
-    ["Acknowledged", txn.acknowledged_at], ["Must be decided by", txn.decision === null && !txn.closing && txn.expires_at]].filter(([, date]) => date);
+    ["Acknowledged", txn.acknowledged_at], ["Must be decided by", mayTimeOut && txn.expires_at]].filter(([, date]) => date);
   return make("dl", { class: "dates" }, found.map(([name, date], index) => make("div", {},
     make("dt", {}, name),
     make("dd", {}, make("time", { datetime: date, title: date }, clock(date, 3)),

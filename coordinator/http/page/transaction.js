@@ -7,7 +7,7 @@ import { written } from "./digits.js";
 import { byId, make, show } from "./dom.js";
 import { ask } from "./node.js";
 import { field, question } from "./question.js";
-import { dates, timeline } from "./timeline.js";
+import { dates, pendingApproval, timeline } from "./timeline.js";
 import { age, between, clock, label, listed, plural, withException } from "./words.js";
 
 const AWAITED = {
@@ -57,7 +57,7 @@ function summary(txn) {
   const names = listed([...new Set(txn.branches.map((branch) => branch.participant).filter(Boolean))]);
   const what = `${kind}${names && ` across ${names}`}.`;
   if (txn.decision === null) {
-    return [`${what} It is not decided yet, and began `, age(txn.started_at, "", " ago"), `.${closing(txn)}`];
+    return [`${what} It is not decided yet, and began `, age(txn.started_at, "", " ago"), `.${outlook(txn)}`];
   }
   const how = txn.decision === "commit" ? "Committed" : "Aborted";
   const why = txn.reason ? `: ${txn.reason}` : "";
@@ -67,16 +67,11 @@ function summary(txn) {
   return `${what} ${how} after ${between(txn.started_at, txn.decided_at ?? txn.ended_at)}${why}. ${end}`;
 }
 
-/** The pivot, if it is waiting for a person. Only that person's answer can then decide the saga. */
-const pendingApproval = (txn) => txn.branches.find((each) => each.kind === "pivot" && each.state === "started")?.branch;
-
-const onlyByRefusal = (step) => `An approval of the step ${step} still commits this saga. To stop it, refuse that step.`;
-
-function closing(txn) {
-  if (!txn.closing) return "";
+/** What can still decide a saga whose pivot is running. */
+function outlook(txn) {
   const step = pendingApproval(txn);
-  return step ? ` An attempt to abort it has had no effect (${txn.closing}). ${onlyByRefusal(step)}`
-    : ` It will be compensated unless its pivot is done, in which case it commits (${txn.closing}).`;
+  if (step) return ` The answer to "${step}" decides it, so neither a timeout nor an abort can stop it. To stop it, refuse that step.`;
+  return txn.closing ? ` It will be compensated unless its pivot is done, in which case it commits (${txn.closing}).` : "";
 }
 
 function heuristic(txn) {
@@ -100,7 +95,8 @@ function waits(txn, changed) {
           : AWAITED[each.for]?.(each) ?? each.for,
         (each.trouble || each.down_since) && make("span", { class: "trouble" }, withException(each.trouble, each.exception) ?? "no answer",
           each.down_since && age(each.down_since, ", for ")),
-        each.stuck && make("span", { class: "trouble" }, "Stuck: it has failed ",
+        each.stuck && each.for === "completion" && make("span", { class: "trouble" }, "Stuck: the saga cannot end until someone answers."),
+        each.stuck && each.for !== "completion" && make("span", { class: "trouble" }, "Stuck: it has failed ",
           each.tries ? `${plural(each.tries, "time")} ` : "", age(each.since, "for "),
           txn.decision === null && !txn.closing ? ", and is retried until it times out." : ", and is retried indefinitely.")),
       remedy(txn, each, changed),
@@ -146,7 +142,7 @@ function actions(txn, changed) {
   const button = (text, act) => make("button", { type: "button", "data-key": text, on: {
     click: () => act(txn).then(changed) } }, text);
   return [
-    may("abort") && txn.decision === null && !txn.closing && button("Abort …", abort),
+    may("abort") && txn.decision === null && !txn.closing && !pendingApproval(txn) && button("Abort …", abort),
     may("acknowledge") && txn.heuristic && txn.heuristic !== "contradicted" && !txn.acknowledged_at
       && button("Acknowledge …", acknowledge),
   ].filter(Boolean);
@@ -157,14 +153,13 @@ const path = (txn, action) => `/v1/transactions/${encodeURIComponent(txn.gid)}/$
 const subjectOf = (txn) => (txn.key ? `${txn.key} (${txn.gid})` : txn.gid);
 
 function abort(txn) {
-  const step = pendingApproval(txn);
   const hasPivot = txn.branches.some((each) => each.kind === "pivot");
   return question({
     title: "Abort this transaction?",
     subject: subjectOf(txn),
-    text: step ? ["Aborting has no effect while the saga's pivot is waiting for an answer.", onlyByRefusal(step)] : [
+    text: [
       "Participants roll back or compensate their work.",
-      hasPivot ? "If the saga's pivot is already done, the saga commits instead."
+      hasPivot ? "However, an abort cannot stop the saga if its pivot is already done, or is waiting for an answer."
         : "If the transaction has already committed, it stays committed.",
     ],
     yes: "Abort it",
@@ -235,7 +230,7 @@ function complete(txn, name) {
       : "The saga continues with the next step. The answer is final."],
     mayRefuse,
     result: ["Result, as JSON, if later steps need one", json],
-    yes: "Complete it",
+    yes: "Send the answer",
     send: (body) => ask(path(txn, `branches/${encodeURIComponent(name)}/complete`), { method: "POST", body }),
   });
 }

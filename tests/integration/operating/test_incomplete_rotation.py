@@ -107,6 +107,16 @@ async def test_a_node_that_keeps_the_old_cluster_token(site):
     assert await site.found() == [], "both nodes accept both tokens, so the order does not matter"
 
 
+async def test_a_node_that_lacks_the_new_token_is_not_said_to_need_a_restart(site):
+    write(site.folder / "n1" / "token", NEW, TOKEN)
+    site.sighup("n1")
+    report = Report()
+    async with Caller([site.nodes["n1"].config.me.url], token=NEW, ca=site.pki.ca) as caller:
+        doctor.judge(await doctor.look(caller), report, limit_s=60)
+    (finding,) = (each for each in report.findings if each.where.endswith(site.nodes["n2"].config.me.url))
+    assert finding.todo.startswith("the node is running, but rejects a token")
+
+
 @pytest.mark.parametrize("file", ["shared", "participant-stock.token"])
 async def test_a_follower_that_keeps_the_old_participant_token(site, file):
     write(site.folder / "n1" / file, NEW)
@@ -130,7 +140,7 @@ async def test_the_token_of_an_unregistered_participant_may_differ(site):
         ("participant_token_file", lambda site: write(site.folder / "n2" / "shared", NEW)),
         ("participants.token_folder", lambda site: write(site.folder / "n2" / "participant-stock.token", NEW)),
         ("callers_file", lambda site: write(site.folder / "n2" / "callers.toml", site.callers.split("\n[web]")[0])),
-        ("tls.certificate", lambda site: site.pki.node("n2", days=100)),
+        ("tls.certificate, tls.key", lambda site: site.pki.node("n2", days=100)),
     ],
 )
 async def test_a_forgotten_sighup(site, setting, change):

@@ -245,12 +245,12 @@ async def test_a_step_that_waits_for_a_person_is_completed(
     await tab.click("Complete …")
     await tab.run(CHOOSE.format("done"))
     await tab.run("document.querySelector('[name=result]').value = 'yes'")
-    await tab.click("Complete it")
+    await tab.click("Send the answer")
     await tab.sees("must be JSON")
     await tab.run(
         """document.querySelector('[name=result]').value = '{"number": [12345678901234567890, 12345678901234567.89]}'"""
     )
-    await tab.click("Complete it")
+    await tab.click("Send the answer")
     await tab.sees("Committed after")
     assert (await node.show(sagas[0]))["branches"][0]["result"]["number"][0] == 12345678901234567890
     for number in ("12345678901234567890", "12345678901234567.89"):
@@ -262,7 +262,7 @@ async def test_a_step_that_waits_for_a_person_is_completed(
     await tab.run(CHOOSE.format("refused"))
     await tab.until("!document.querySelector('[name=result]').checkVisibility()")
     await tab.run("document.querySelector('[name=reason]').value = 'too expensive'")
-    await tab.click("Complete it")
+    await tab.click("Send the answer")
     await tab.sees("people refused: too expensive")
 
 
@@ -389,14 +389,14 @@ async def waiting_for_approval(node, scripted, *, kind="step", key=None):
 async def test_an_abort_does_not_promise_to_stop_a_pending_pivot(tab, node, scripted, capsys):
     gid = await waiting_for_approval(node, scripted, kind="pivot")
     await tab.go(f"{node.url}/#/tx/{gid}")
-    await tab.click("Abort …")
-    await tab.sees("Aborting has no effect")
-    await tab.click("Cancel")
-    assert await asyncio.to_thread(main, ["tx", "abort", gid, "--url", node.url]) == 3
-    assert f"outlast tx complete {gid} people --refused REASON" in capsys.readouterr().err
-    await tab.sees("An attempt to abort it has had no effect")
     await tab.sees("To stop it, refuse that step")
-    assert "Must be decided by" not in await tab.run("document.body.innerText")
+    shown = await tab.run("document.body.innerText")
+    assert "Abort …" not in shown
+    assert "Must be decided by" not in shown
+    assert await asyncio.to_thread(main, ["tx", "abort", gid, "--url", node.url]) == 3
+    printed = capsys.readouterr()
+    assert f"outlast tx complete {gid} people --refused REASON" in printed.err
+    assert "compensated" not in printed.out
 
 
 async def test_a_dialog_names_its_transaction_and_closes_on_navigation(tab, node, scripted):
@@ -451,9 +451,9 @@ async def test_a_second_resolution_is_pointed_out(tab, node, scripted, capsys):
     assert await tab.run("document.querySelector('[name=outcome]').validity.valueMissing")
     await tab.run("document.querySelector('[name=outcome]').value = 'commit'")
     words = ["tx", "resolve", gid, "--branch", "stock", "--commit", "--url", node.url, "--note"]
-    for note, is_warned in (("by Ann", False), ("by Ann", False), ("by Bob", True)):
+    for note, is_warned in (("by Ann", False), ("by Bob", True)):
         assert await asyncio.to_thread(main, [*words, note]) == 0
-        assert ("your note was not stored" in capsys.readouterr().err) == is_warned
+        assert ("was already resolved" in capsys.readouterr().err) == is_warned
     await tab.click("Record it")
     await tab.sees("(by Ann). If someone else recorded it")
 
