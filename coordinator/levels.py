@@ -15,7 +15,7 @@ without downtime, and every node can be rolled back until the level rises.
     level 8   `RETRIED_ERRORS`, `HISTORY`
     level 9   `MEMBERS`
     level 10  `MISSING_RECORDS`, `ALL_CLIENT_KEYS`, `OPERATION_LISTS`, `NAMED_PARTICIPANTS`, `COVERED_KEYS`,
-              `REBASED_WAITS`, `SINGLE_NODE_SNAPSHOTS`
+              `REBASED_WAITS`, `SINGLE_NODE_SNAPSHOTS`, `KEYS_WITHOUT_OUTCOME`
 
 Each node announces its level at the start of every peer connection. Software that predates levels announces nothing,
 and is treated as level 1. When the leader is connected to every voter and all of them understand a level above the
@@ -116,6 +116,9 @@ COVERED_KEYS: Final = 10
 
 REBASED_WAITS: Final = 10
 """From this level on, a saga's wait keeps its wall-clock due time across a restore (`ledger/found_sagas.py`)."""
+
+KEYS_WITHOUT_OUTCOME: Final = 10
+"""From this level on, an idempotency key stays taken if a restore cannot find the outcome of its transaction."""
 
 SINGLE_NODE_SNAPSHOTS: Final = 10
 """A single node compacts its log only if it may use this level, because older versions cannot read a trimmed log."""

@@ -161,10 +161,10 @@ class Client:
 
         If time runs out, the result can be in an earlier state than `wait`; check its `decision`.
 
-        Raises `InvalidRequest`, `KeyReused`, `NotAllowed`, `Overloaded`, `Unavailable` (not started) or
-        `OutcomeUnknown`. With `or_raise`, also raises `TransactionAborted`, or `OutcomeUnknown` if the transaction is
-        still undecided. Raises ValueError or TypeError, before sending anything, if the request cannot be encoded as
-        JSON.
+        Raises `InvalidRequest`, `KeyReused`, `NotAllowed`, `Overloaded`, `Unavailable` (not started), `Forgotten`
+        (after a restore) or `OutcomeUnknown`. With `or_raise`, also raises `TransactionAborted`, or `OutcomeUnknown` if
+        the transaction is still undecided. Raises ValueError or TypeError, before sending anything, if the request
+        cannot be encoded as JSON.
         """
         if or_raise and wait == "none":
             raise ValueError("or_raise needs a decision: set wait to 'decided' or 'ended'")

@@ -53,7 +53,7 @@ class NotFound(Definite):
 
 
 class Forgotten(Definite):
-    """The transaction has expired after its retention time. It may have committed or aborted."""
+    """The transaction has expired, or a restore has lost its outcome. It may have committed or aborted."""
 
 
 class Conflict(Definite):

@@ -13,7 +13,7 @@ from ..leader.requests import NewTransaction
 from ..ledger.verdicts import Participant
 from ..protocol.transaction import StepKind
 from ..reading.json_text import json_value
-from ..reading.names import batch_operation
+from ..reading.names import DELIVERED, batch_operation
 from .exchange import Route, Stream
 
 _ONLY_OPERATORS: Final[tuple[Role, ...]] = ()
@@ -67,8 +67,6 @@ ROLES_OF: Final[Mapping[str, tuple[Role, ...]]] = {
     "POST /v1/nodes/{node}/kill": _ONLY_OPERATORS,
 }
 """The roles that may call each route, besides operators. A route without an entry is for operators only."""
-
-_DELIVERED: Final = "outlast.delivered"
 
 
 def name_of(route: Route | Stream) -> str:
@@ -127,7 +125,7 @@ def require_event(caller: Caller, new: NewTransaction, key: str | None, register
             and all(each.startswith("event/") for each in new.covers)
             and subscriber is not None
             and _operation(delivery.payload) in [operation_of(topic) for topic in subscriber.topics]
-            and receipt.name == _operation(receipt.payload) == _DELIVERED
+            and receipt.name == _operation(receipt.payload) == DELIVERED
         ):
             require_participants(caller, [receipt.participant])
             return

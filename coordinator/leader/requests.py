@@ -169,7 +169,7 @@ class Requests:
     async def submit(self, new: NewTransaction) -> Transaction:
         """Begin `new`, or find the transaction that its key names. Returns once this is applied.
 
-        Raises `NotLeader` (not begun); `OutcomeUnknown` (perhaps begun); `TooMany`, `Unprocessable`.
+        Raises `NotLeader` (not begun); `OutcomeUnknown` (perhaps begun); `TooMany`, `Unprocessable`, `Gone`.
         """
         protocol = PROTOCOL_LEVELS[new.protocol], f"transactions of the protocol {new.protocol}"
         level, what = (RETRIED_ERRORS, "sagas with retry_errors") if new.retry_errors else protocol
@@ -183,6 +183,7 @@ class Requests:
             if holder is not None:
                 self._driver.delivery.traces.go_on(holder)
                 return await self._found(holder, new)
+            self.require_known_outcome(new.key)
         if new.active and new.protocol == SAGA:
             raise Unprocessable(
                 "a saga cannot be an application-managed transaction: submit its steps instead; "
@@ -223,6 +224,14 @@ class Requests:
         # Fenced: another leader's epoch began before this entry was applied.
         raise NotLeader(f"the transaction was not started: {applied.verdict.value}")
 
+    def require_known_outcome(self, key: str) -> None:
+        """Raise `Gone` if the key belongs to a transaction whose outcome was lost in a restore."""
+        if self._ledger.epoch_base and (gid := self._ledger.outlines.lost_holder(key)) is not None:
+            raise Gone(
+                f"this idempotency key belongs to {gid}, whose outcome was lost when the cluster was restored. It may "
+                "have committed, so check the participants' data before you submit the work under a new key"
+            )
+
     def _require_free_covers(self, new: NewTransaction) -> None:
         """Refuse early, without a log entry, what the ledger would reject."""
         if new.key in new.covers:
@@ -230,6 +239,7 @@ class Requests:
         for key in new.covers:
             if (holder := self._ledger.holder(key)) is not None:
                 raise _cannot_cover(key, holder)
+            self.require_known_outcome(key)
 
     def _hash(self, new: NewTransaction) -> bytes | None:
         """The hash to store. Below `ANY_ORDER` it is the older one, which is all that the next leader may know."""

@@ -18,14 +18,12 @@ from ..ledger.verdicts import Participant, all_operations
 from ..protocol.entries import BranchPlan
 from ..protocol.transaction import StepKind
 from ..reading.json_text import json_value
+from ..reading.names import DELIVERED
 
 _log = logging.getLogger(__name__)
 
 LONGEST_NAME: Final = 255
 """The maximum number of characters in the name of a listed operation."""
-
-_DELIVERED: Final = "outlast.delivered"
-"""The last step of a saga that delivers an event. An event is already committed, so its saga is never rejected."""
 
 
 def storable(name: str, before: Participant | None, operations: tuple[str, ...], most: int) -> tuple[str, ...]:
@@ -42,7 +40,8 @@ def storable(name: str, before: Participant | None, operations: tuple[str, ...],
 
 def require_known(steps: Sequence[BranchPlan], participants: Mapping[str, Participant]) -> None:
     """Raise `Unprocessable` if a retry step names an operation that is not in its participant's list."""
-    if steps and steps[-1].name == _DELIVERED:
+    # An event is already committed, so the saga that delivers it is never rejected.
+    if steps and steps[-1].name == DELIVERED:
         return
     for step in steps:
         participant = participants.get(step.participant) if step.kind is StepKind.RETRY else None

@@ -4,6 +4,9 @@ When a transaction with a client's key expires, an *outline* of it remains: just
 request and to report its outcome. Outlines are fixed-size records, concatenated in byte strings that are bucketed by
 the key's digest, so a snapshot only needs a copy of the dict. A second index maps gid numbers to buckets, for lookups
 by gid and for expiring the oldest outlines first.
+
+If a restore cannot find out how a transaction ended, its key gets an outline without an outcome. Only `lost_holder`
+returns such an outline, whose sole purpose is to keep a retry from running the transaction again.
 """
 
 from collections.abc import Iterable, Iterator
@@ -28,7 +31,8 @@ _REST_BYTES: Final = 10
 _NUMBER_AT: Final = 18
 _LONGEST_MS: Final = (1 << 32) - 1
 _SAGA: Final = 4
-_FLAGS: Final = COMMIT | RETRYABLE | _SAGA
+_NO_OUTCOME: Final = 8
+_FLAGS: Final = COMMIT | RETRYABLE | _SAGA | _NO_OUTCOME
 _HASH: Final = Struct("7s")
 
 _BITS: Final = 10
@@ -69,9 +73,14 @@ class OutcomesByKey:
         key, body_hash, flags, protocol, started_at, ended_at = outline_of(row)
         if covered is not None:
             key, body_hash = covered, b""
+        self._add(number, key, body_hash, flags | (_SAGA if protocol == SAGA else 0), started_at, ended_at)
+
+    def add_lost(self, number: int, key: str, at: int) -> None:
+        """Keep the key of a transaction whose outcome was found to be unknown at the time `at`."""
+        self._add(number, key, b"", _NO_OUTCOME, at, at)
+
+    def _add(self, number: int, key: str, body_hash: bytes, flags: int, started_at: int, ended_at: int) -> None:
         place, rest = digest_of(key)
-        if protocol == SAGA:
-            flags |= _SAGA
         started_at = min(max(started_at, 0), LAST_MS)
         took_ms = min(max(ended_at - started_at, 0), _LONGEST_MS)
         outline = _OUTLINE.pack(rest[:_REST_BYTES], body_hash, flags, number, started_at, took_ms)
@@ -84,10 +93,21 @@ class OutcomesByKey:
 
     def holder(self, key: str) -> Transaction | None:
         """The transaction that this key names."""
+        bucket, at = self._locate(key)
+        return None if at < 0 else self._read(bucket, at)
+
+    def lost_holder(self, key: str) -> Gid | None:
+        """The transaction that this key names, if its outcome is unknown."""
+        bucket, at = self._locate(key)
+        if at < 0:
+            return None
+        _rest, _hash, flags, number, _started_at, _took_ms = _OUTLINE.unpack_from(bucket, at)
+        return Gid.of_number(self._cluster, number) if flags & _NO_OUTCOME else None
+
+    def _locate(self, key: str) -> tuple[bytes, int]:
         place, rest = digest_of(key)
         bucket = self._buckets.get(place, b"")
-        at = _find(bucket, rest[:_REST_BYTES], 0, _OUTLINE.size)
-        return None if at < 0 else self._read(bucket, at)
+        return bucket, _find(bucket, rest[:_REST_BYTES], 0, _OUTLINE.size)
 
     def get(self, number: int) -> Transaction | None:
         """The transaction of this number."""
@@ -98,8 +118,10 @@ class OutcomesByKey:
         bucket = self._buckets[bytes(places[at + 2 : at + _PLACE.size])]
         return self._read(bucket, _find_number(bucket, number))
 
-    def _read(self, bucket: bytes, at: int) -> Transaction:
+    def _read(self, bucket: bytes, at: int) -> Transaction | None:
         _rest, body_hash, flags, number, started_at, took_ms = _OUTLINE.unpack_from(bucket, at)
+        if flags & _NO_OUTCOME:
+            return None
         gid = Gid.of_number(self._cluster, number)
         return Transaction(
             gid=str(gid),

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from outlast.cluster.replication.log import NeedsNewer
 
-from ..levels import REBASED_WAITS
+from ..levels import KEYS_WITHOUT_OUTCOME, REBASED_WAITS
 from ..protocol.entries import (
     BranchVote,
     CopyInstalled,
@@ -29,8 +29,10 @@ from ..protocol.messages import Gid
 from ..protocol.registry import PROTOCOLS, SAGA, decided_unseen
 from ..protocol.transaction import Transaction, VoteKind
 from ..reading.json_text import Malformed
+from ..reading.names import DELIVERED
 from .backup_file import NO_DIGEST, chained
 from .found_sagas import caught_up, found_saga, is_saga, with_rebased_waits
+from .generated_keys import given
 from .lost_range import EPOCH_MARGIN, EPOCH_MAX, LostRange, first_of, last_of
 from .verdicts import Applied, Verdict
 
@@ -139,7 +141,7 @@ class Restored:
         if before.decision is not None:
             return Applied(entry=entry, verdict=Verdict.UNCHANGED, txn=before)
         if entry.decision is None:
-            ledger.drop(gid.number)
+            _drop_without_outcome(ledger, header, gid.number, before)
             return Applied(entry=entry, verdict=Verdict.APPLIED)
         decided = Decided(gid=entry.gid, decision=entry.decision, reason=entry.reason, votes=entry.votes)
         after = PROTOCOLS[before.protocol].evolve(before, decided, header)
@@ -218,6 +220,15 @@ def _first_lost(copy: "Ledger") -> int:
     return min([after, *undecided, *([] if copy.lost is None else [copy.lost.low])])
 
 
+def _drop_without_outcome(ledger: "Ledger", header: Header, number: int, txn: Transaction) -> None:
+    """Remove a transaction that ended after the backup. Its key stays taken, because it may have committed."""
+    ledger.drop(number)
+    # An event that is still in its outbox must be delivered, even at the risk of a duplicate.
+    is_delivery = any(branch.name == DELIVERED for branch in txn.branches)
+    if ledger.level >= KEYS_WITHOUT_OUTCOME and not is_delivery and (key := given(txn.key)) is not None:
+        ledger.outlines.add_lost(number, key, header.at)
+
+
 def _catch_up(ledger: "Ledger", header: Header, entry: Reconciled, number: int, before: Transaction) -> Applied:
     """Bring a saga from the backup up to date, or drop it if it has ended with an unknown outcome."""
     if before.ended_at is not None:
@@ -225,7 +236,7 @@ def _catch_up(ledger: "Ledger", header: Header, entry: Reconciled, number: int, 
     if entry.decision is None and not entry.goes_on:
         if before.decision is not None:
             return Applied(entry=entry, verdict=Verdict.UNCHANGED, txn=before)
-        ledger.drop(number)
+        _drop_without_outcome(ledger, header, number, before)
         return Applied(entry=entry, verdict=Verdict.APPLIED)
     rebased = with_rebased_waits(before, ledger.time) if ledger.level >= REBASED_WAITS else before
     after = caught_up(rebased, entry, header)

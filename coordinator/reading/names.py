@@ -16,6 +16,9 @@ from typing import Final
 MAX_NAME: Final = 64
 """The most characters of a node's, participant's or branch's name."""
 
+DELIVERED: Final = "outlast.delivered"
+"""The name of the operation that deletes a delivered event from its table, and of the saga step that runs it."""
+
 PARTICIPANT_RULE: Final = (
     "a name must begin with a lowercase letter, contain only letters, digits, '-', '_' and '.', "
     "and end with a letter or digit"

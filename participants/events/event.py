@@ -9,14 +9,12 @@ from typing import Any, Final, NamedTuple, NewType, TypeAlias
 from uuid import UUID
 
 from outlast.coordinator.reading.json_text import json_of, nested_too_deeply
+from outlast.coordinator.reading.names import DELIVERED as DELIVERED  # noqa: PLC0414  # re-exported
 from outlast.coordinator.reading.names import fault_of
 from outlast.coordinator.reading.references import MARK
 
 from ..calls.running import used_too_late
 from ..calls.write_recording import note_write
-
-DELIVERED: Final = "outlast.delivered"
-"""The name of the operation that deletes a delivered event from its table, and of the saga step that runs it."""
 
 KEY_LIMIT: Final = 128
 """The maximum number of characters in an event's key."""

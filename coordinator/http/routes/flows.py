@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 from ...ledger.verdicts import Participant
 from ...protocol.transaction import LAST_MS, Transaction
+from ...reading.names import DELIVERED
 from ...restore.questions import NoAnswer
 from ...wire import NO_SUCH_CALL
 from .. import rendering
@@ -32,7 +33,7 @@ _PATIENCE_S: Final = 8.0
 
 def topic_of(txn: Transaction) -> str | None:
     """The topic of the events that this transaction delivers, or None if it delivers none."""
-    is_event = len(txn.branches) == 2 and txn.branches[1].name == "outlast.delivered"
+    is_event = len(txn.branches) == 2 and txn.branches[1].name == DELIVERED
     return txn.branches[0].name if is_event and (txn.key or "").startswith(("event/", "events/")) else None
 
 

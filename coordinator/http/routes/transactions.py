@@ -314,6 +314,7 @@ class Transactions(RouteGroup):
         """A page of the one transaction that an idempotency key names, or of none."""
         self._require_leading()
         self._driver.after_restore.require_copy()
+        self._requests.require_known_outcome(key)
         txn = self._ledger.holder(key)
         txn = txn and (self._ledger.from_past(txn.gid) or txn)
         row = self._row(txn, page) if txn and page.wanted.matches(self._ledger.time.shown(txn)) else None
