@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from outlast.coordinator.ledger.backup_file import CopyBroken, CopyHeader, CopyReader
+from outlast.coordinator.restore.reconcile import EXCLUDED
 from outlast.participants.cli.argument_types import a_path
 
 from ..atomic_files import place
@@ -49,8 +50,10 @@ def backup(arguments: argparse.Namespace) -> int:
         header, size = read_backup(arguments.file)
         _show(arguments, arguments.file, header, size)
         return OK
+    if str(arguments.file) == "-":
+        return complain("a backup cannot be written to standard output; give a file name", USAGE)
     if arguments.file.exists():
-        raise ProcessTrouble(f"{arguments.file} is there already; choose another name, or move that file")
+        raise ProcessTrouble(f"no backup was made, because {arguments.file} already exists; choose another name")
     return with_nodes(arguments, _backup)
 
 
@@ -171,6 +174,13 @@ def _show(arguments: argparse.Namespace, file: Path, header: CopyHeader, size: i
 _LOST_KEYS: Final = (
     "idempotency keys that were first used after the backup are lost. If a client retries a request with such a key, "
     "the transaction runs again (`outlast help BACKUP`)"
+)
+
+
+_ONE_SIDED: Final = (
+    "warning: transactions may now abort although {name} has already done its part, and Outlast may not undo that "
+    "part. When the reconciliation has ended, compare the data of each transaction that this command lists: "
+    f"outlast tx list --text '{EXCLUDED}'"
 )
 
 
@@ -299,7 +309,9 @@ async def _leave_out(arguments: argparse.Namespace, caller: Caller) -> int:
     body = {"without": arguments.without}
     answer = await caller.anywhere("PUT", "/v1/reconciliation", body=body, within_s=_LEADER_S)
     if answer.status != 200:
-        return complain(answer.trouble, FAILED)
+        advice = "; restore the backup first, then use --without" if arguments.file and answer.status == 409 else ""
+        return complain(answer.trouble + advice, FAILED)
+    complain(_ONE_SIDED.format(name=arguments.without), OK)
     _show_status(arguments, reconciliation(answer))
     return OK
 
@@ -336,7 +348,8 @@ def _still_open(found: dict[str, Any]) -> int:
     names = ", ".join(found["waiting_for"]) or "its participants"
     return complain(
         f"the backup is restored, but the reconciliation is still waiting for {names}. It continues in the "
-        "background; check it with `outlast restore --status`. Register the new URL of a participant that has moved, "
-        "or exclude one with --without",
+        "background; check it with `outlast restore --status`. Start the participants that are down, and register the "
+        "new URL of any that have moved. Use --without only for a participant whose database is lost: excluding one "
+        "that still has its data can leave transactions half done",
         UNKNOWN,
     )

@@ -152,7 +152,7 @@ def _says(branch: PreparedBranch, status: TransactionStatus) -> str:
             ended = "cancelled" if branch.reserved else "rolled back"
             return f"the cluster does not know the transaction, so the branch must be {ended}"
         case GidStatus.FORGOTTEN:
-            return "the transaction has expired from the cluster, so its outcome is unknown"
+            return "the transaction has expired from the cluster or was lost in a restore, so its outcome is unknown"
         case _:
             return "the cluster could not be queried"
 
@@ -200,7 +200,9 @@ def _todo(branch: PreparedBranch, status: TransactionStatus) -> str:
         case GidStatus.FORGOTTEN:
             endings = " or ".join(branch.ending.values())
             return "determine the outcome from the other databases, then end the branch manually" + (
-                f": {endings}" if endings else ""
+                f": {endings}"
+                if endings
+                else ', as described under "Forgotten branches" in `outlast help TROUBLESHOOTING`'
             )
         case _:
             return "first make the cluster reachable; do not end the branch manually before you know its outcome"

@@ -38,6 +38,7 @@ from ..protocol.registry import SAGA
 from ..protocol.transaction import Decision, Transaction
 from .questions import NoAnswer, ParticipantQueries
 from .reconcile import (
+    EXCLUDED,
     Found,
     Judgement,
     ParticipantRecords,
@@ -287,7 +288,8 @@ class Inquiry:
                 continue
             what = {Decision.COMMIT: "committed", Decision.ABORT: "aborted", None: "forgotten"}[entry.decision]
             self._settled[what] += 1
-            _log.info("%s is %s: %s", entry.gid, what, entry.reason or "all of its branches are prepared")
+            level = logging.WARNING if entry.decision is None or EXCLUDED in (entry.reason or "") else logging.INFO
+            _log.log(level, "%s is %s: %s", entry.gid, what, entry.reason or "all of its branches are prepared")
         if errors:
             raise errors[0]
         return bool(entries) or released

@@ -21,9 +21,13 @@ lost. `docs/BACKUP.md` explains this to operators. Sagas have their own rules (`
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
+from typing import Final
 
 from ..protocol.entries import BranchPlan, BranchVote, Enlisted, Reconciled
 from ..protocol.transaction import Decision, StepKind, Transaction, VoteKind
+
+EXCLUDED: Final = "participants were excluded"
+"""Part of the reason for each abort that an excluded participant might have contradicted. Operators search for it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,9 +110,13 @@ def decide_unknown(
         return _found(gid, Decision.ABORT, "a participant has aborted it", owed, ("prepared", "aborted"))
     if waiting := _unheard(told, without):
         return Wait(names=waiting)
-    return _found(
-        gid, Decision.ABORT, "its decision was lost, and no participant has committed it", found, ("prepared",)
-    )
+    reason = f"its decision was lost, and no participant has committed it{caveat(told, without)}"
+    return _found(gid, Decision.ABORT, reason, found, ("prepared",))
+
+
+def caveat(told: Mapping[str, ParticipantRecords | None], without: AbstractSet[str]) -> str:
+    """The clause that marks an abort as a guess, if an excluded participant might have known better."""
+    return f", but {EXCLUDED}" if without & told.keys() else ""
 
 
 def _unheard(told: Mapping[str, ParticipantRecords | None], without: AbstractSet[str]) -> tuple[str, ...]:
@@ -229,7 +237,7 @@ def decide_copied(
     if ended:
         return Reconciled(gid=txn.gid, reason="it ended after the backup was taken, and its outcome is unknown")
     if excluded:
-        return _aborted(txn, "not known to be prepared everywhere, because participants were excluded")
+        return _aborted(txn, f"not known to be prepared everywhere, because {EXCLUDED}")
     if mute:
         return Release()
     return Reconciled(gid=txn.gid, decision=Decision.COMMIT, votes=_votes(states))

@@ -23,7 +23,7 @@ from typing import Final
 from ..protocol.entries import BranchPlan, BranchVote, Reconciled
 from ..protocol.registry import deciding_steps
 from ..protocol.transaction import Branch, Decision, StepKind, Transaction, VoteKind, all_before
-from .reconcile import Judgement, ParticipantRecords, RecordedStep, Wait
+from .reconcile import EXCLUDED, Judgement, ParticipantRecords, RecordedStep, Wait, caveat
 
 _STEP, _PIVOT, _RETRY, _WAIT = StepKind.STEP, StepKind.PIVOT, StepKind.RETRY, StepKind.WAIT
 _DONE, _REFUSED, _UNDONE = VoteKind.DONE, VoteKind.REFUSED, VoteKind.UNDONE
@@ -58,7 +58,7 @@ def decide_saga(
     if decision is None and any(
         answers[branch.participant] is None and branch.vote is not _DONE for branch in branches.values()
     ):
-        decision, reason = Decision.ABORT, "not known to be done everywhere, because participants were excluded"
+        decision, reason = Decision.ABORT, f"not known to be done everywhere, because {EXCLUDED}"
     votes = _votes(txn, steps, decision, ended=ended)
     if decision is None or txn.decision is not None:
         return Reconciled(gid=txn.gid, votes=votes, goes_on=True)
@@ -157,6 +157,7 @@ def decide_unseen_saga(gid: str, told: Mapping[str, ParticipantRecords | None], 
     decision, reason = _decision_unseen(steps)
     left = {step.name: step for step in steps if step.state in _TO_UNDO}
     if decision is Decision.ABORT:
+        reason += caveat(told, without)
         for name in _behind(steps, [step.name for step in steps if step.state == "undone"]):
             left.pop(name, None)
     if not left:

@@ -83,6 +83,7 @@ def test_rules_for_a_transaction_that_the_backup_lacks(told, wanted):
     assert outcome(judgement) == wanted
     if wanted.startswith("wait"):
         assert outcome(decide_unknown("m-5-1", of(*told), {"p1"})) == "abort"
+        assert "participants were excluded" in decide_unknown("m-5-1", of(*told), {"p1"}).reason
     if wanted == "commit":
         assert {plan.name for plan in judgement.branches} == {"b0", "b1"}
     if wanted == "abort":
@@ -410,6 +411,16 @@ async def away(_batch):
     raise Unavailable("it is away")
 
 
+async def assert_key_is_taken(life, key, gid):
+    for reply in (
+        await life.node.submit("a", "b", timeout_s=60, key=key),
+        await life.node.call("POST", "/v1/transactions/begin", {}, headers={"Idempotency-Key": key}),
+        await life.node.call("GET", f"/v1/transactions?key={key}"),
+    ):
+        assert (reply.status, reply.code, gid in reply.json["detail"]) == (410, "forgotten", True)
+    assert await life.outcome(gid) == "forgotten"
+
+
 async def undecided_copy(world, fates):
     """Transactions that the copy holds undecided; then the lost cluster did with them what `fates` say."""
     gids = []
@@ -472,6 +483,18 @@ async def test_a_transaction_that_ended_with_an_unknown_outcome_is_dropped():
         reply = await life.node.call("GET", f"/v1/transactions/{gid}")
         assert (reply.status, reply.code) == (410, "forgotten")
         assert "was lost when the cluster was restored" in reply.json["detail"]
+        await assert_key_is_taken(life, "key-0", gid)
+        await life.backup()
+    again = Life(world)
+    again.generation += 1
+    async with again as life:
+        await life.restore()
+        await life.register()
+        await life.closed()
+        await assert_key_is_taken(life, "key-0", gid)
+        outlines = life.node.node.ledger.outlines
+        outlines.forget(max(number for number, _ in outlines.ascending()))
+        assert (await life.node.submit("a", "b", key="key-0")).json["decision"] == "commit", "the key has expired"
 
 
 @pytest.mark.slow

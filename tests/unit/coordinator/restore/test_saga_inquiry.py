@@ -1,9 +1,12 @@
 """After a restore, no saga step is executed or compensated until the participants have reported their records."""
 
+import asyncio
+import shlex
 import sqlite3
 
 import pytest
 
+from outlast.cluster.cli import main
 from outlast.cluster.replication.clock import SystemClock
 from outlast.coordinator.leader.after_restore import AfterRestore
 from outlast.coordinator.leader.requests import NewTransaction
@@ -123,7 +126,7 @@ async def shops(tmp_path):
     shops = Shops(tmp_path)
     async with Shopping(shops) as life:
         await life.register()
-        new = NewTransaction(protocol="saga", branches=PLANS, timeout_ms=3 * HOUR_MS, key=None, body_hash=None)
+        new = NewTransaction(protocol="saga", branches=PLANS, timeout_ms=3 * HOUR_MS, key="order", body_hash=b"h")
         shops.gid = (await life.node.node.requests.submit(new)).gid
         await eventually(lambda: life.txn(shops.gid).branches[0].vote is VoteKind.DONE)
         await life.backup()
@@ -236,6 +239,19 @@ async def test_nothing_is_sent_before_all_have_answered(shops):
 
 
 @pytest.mark.slow
+async def test_the_advice_after_an_exclusion_lists_the_doubtful_sagas(shops, capsys):
+    async with Shopping(shops) as life:
+        await life.restore()
+        await life.node.register("a", life.servers[0].url, batch=True)
+        at = ["--url", life.node.url]
+        assert await asyncio.to_thread(main, ["restore", "--without", "b", *at]) == 0
+        advice = shlex.split(capsys.readouterr().err.partition("lists: outlast ")[2])
+        await eventually(lambda: life.txn(shops.gid).decision is ABORT)
+        assert await asyncio.to_thread(main, [*advice, *at]) == 0
+        assert shops.gid in capsys.readouterr().out
+
+
+@pytest.mark.slow
 async def test_a_saga_that_ended_without_a_trace_leaves_the_ledger(shops):
     gid = shops.gid
     async with Shopping(shops) as life:
@@ -249,6 +265,8 @@ async def test_a_saga_that_ended_without_a_trace_leaves_the_ledger(shops):
         await life.register()
         assert (await life.closed())["settled"]["forgotten"] == 1
         assert await life.outcome(gid) == "forgotten"
+        retry = await life.node.submit("a", protocol="saga", key="order")
+        assert (retry.status, retry.code) == (410, "forgotten")
 
 
 @pytest.mark.slow

@@ -260,6 +260,11 @@ def test_a_completed_step_counts_as_done():
     assert decide_unseen_saga(GID, told_of(last), frozenset()).decision is Decision.COMMIT
 
 
+def test_an_abort_without_an_excluded_participant_says_so():
+    assert "excluded" not in decide_unseen_saga(GID, told_of(), frozenset()).reason
+    assert "participants were excluded" in decide_unseen_saga(GID, {**told_of(), "gone": None}, {"gone"}).reason
+
+
 def test_a_completed_step_counts_as_done_in_a_saga_from_the_backup():
     plans = [BranchPlan(name=name, participant=name, payload=b"1", kind=STEP, after=after) for name, after in (
         ("a", ()), ("b", ("a",)), ("c", ("b",)), ("d", ("c",))
