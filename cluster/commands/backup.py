@@ -179,8 +179,9 @@ _LOST_KEYS: Final = (
 
 _ONE_SIDED: Final = (
     "warning: transactions may now abort although {name} has already done its part, and Outlast may not undo that "
-    "part. When the reconciliation has ended, compare the data of each transaction that this command lists: "
-    f"outlast tx list --text '{EXCLUDED}'"
+    "part. Some transactions may be known only to {name}, so audit your data for the whole time since the backup. When "
+    "the reconciliation has ended, start with the transactions that this command lists: "
+    f"outlast tx list --limit 1000 --text '{EXCLUDED}'"
 )
 
 

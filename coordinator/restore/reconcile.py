@@ -186,7 +186,7 @@ def decide_active(
     ended = any(each is not None and each.ended for each in told.values())
     if ended and "prepared" not in states and not any(_never_voted(txn, name, told) for name in _named(txn)):
         return Reconciled(gid=txn.gid, reason="it ended after the backup was taken, and its outcome is unknown")
-    return _aborted(txn, "its commit had not been requested when the backup was taken")
+    return _aborted(txn, f"its commit had not been requested when the backup was taken{caveat(told, without)}")
 
 
 def _named(txn: Transaction) -> set[str]:

@@ -271,6 +271,8 @@ async def show(arguments: argparse.Namespace, caller: Caller) -> int:
         try:
             attempts = await attempts_with_key(caller, arguments.gid)
         except Refusal as refusal:
+            if refusal.args[0].code == "forgotten":
+                raise  # the text is a known key
             raise Refusal(answer, f"; the search by key failed too: {refusal.args[0].trouble}") from refusal
         if not attempts:
             raise Refusal(answer, ". No transaction has this idempotency key. To search, use `outlast tx list --text`")

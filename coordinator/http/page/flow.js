@@ -10,13 +10,18 @@ const IDEMPOTENCY_KEY = /^[ -~]{1,255}$/; // the node rejects any other text as 
 /** The events with this key, and the transaction that has it as its idempotency key. */
 export async function flowOf(key) {
   const name = encodeURIComponent(key);
-  const [{ transactions }, flow] = await Promise.all([
-    IDEMPOTENCY_KEY.test(key) ? ask(`/v1/transactions?results=false&key=${name}`) : { transactions: [] },
+  const byKey = () => ask(`/v1/transactions?results=false&key=${name}`).catch((error) => {
+    if (error.code !== "forgotten") throw error;
+    return { transactions: [], lost: error }; // a restore has lost the outcome, but the key may have events too
+  });
+  const [{ transactions, lost }, flow] = await Promise.all([
+    IDEMPOTENCY_KEY.test(key) ? byKey() : { transactions: [] },
     ask(`/v1/flows/${name}`, { patienceMs: PATIENCE_MS }).catch((error) => {
       if (error.status !== 404) throw error;
       return { events: [], unanswered: [] }; // the leader runs older software
     }),
   ]);
+  if (lost && !flow.events.length) throw lost;
   return { ...flow, gid: transactions[0]?.gid };
 }
 

@@ -411,6 +411,12 @@ async def away(_batch):
     raise Unavailable("it is away")
 
 
+def test_the_abort_of_an_active_transaction_mentions_an_exclusion():
+    txn = Transaction(gid="m-5-1", protocol="2pc", epoch=5, branches=(), timeout_ms=1, started_at=0, active=True)
+    assert "participants were excluded" in decide_active(txn, of(NOTHING, SILENT), {"p1"}).reason
+    assert "excluded" not in decide_active(txn, of(NOTHING, NOTHING), NOBODY).reason
+
+
 async def assert_key_is_taken(life, key, gid):
     for reply in (
         await life.node.submit("a", "b", timeout_s=60, key=key),

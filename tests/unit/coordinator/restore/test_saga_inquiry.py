@@ -252,7 +252,7 @@ async def test_the_advice_after_an_exclusion_lists_the_doubtful_sagas(shops, cap
 
 
 @pytest.mark.slow
-async def test_a_saga_that_ended_without_a_trace_leaves_the_ledger(shops):
+async def test_a_saga_that_ended_without_a_trace_leaves_the_ledger(shops, capsys):
     gid = shops.gid
     async with Shopping(shops) as life:
         await life.lost(gid, "-x")
@@ -267,6 +267,10 @@ async def test_a_saga_that_ended_without_a_trace_leaves_the_ledger(shops):
         assert await life.outcome(gid) == "forgotten"
         retry = await life.node.submit("a", protocol="saga", key="order")
         assert (retry.status, retry.code) == (410, "forgotten")
+        assert await asyncio.to_thread(main, ["tx", "show", "order", "--url", life.node.url]) == 1
+        said = capsys.readouterr().err
+        assert f"belongs to {gid}" in said
+        assert "is not a transaction ID" not in said
 
 
 @pytest.mark.slow
