@@ -119,8 +119,8 @@ class Connections:
     async def _set_up(self, settings: Mapping[str, str]) -> Any:
         """Opens and checks a connection with these additional settings. Raises `Misconfigured` or `Unavailable`."""
         connection = await self._dialer.dial({**self._session, **settings})
-        connection.add_log_listener(_believe_no_more)
         try:
+            connection.add_log_listener(_believe_no_more)  # fails if the server has already closed the connection
             async with asyncio.timeout(self.timeout_s):
                 await check_connection(connection, self._session, accept_unsafe=self._accept_unsafe)
                 await connection.execute(self._statements)
