@@ -15,7 +15,7 @@ without downtime, and every node can be rolled back until the level rises.
     level 8   `RETRIED_ERRORS`, `HISTORY`
     level 9   `MEMBERS`
     level 10  `MISSING_RECORDS`, `ALL_CLIENT_KEYS`, `OPERATION_LISTS`, `NAMED_PARTICIPANTS`, `COVERED_KEYS`,
-              `REBASED_WAITS`, `SINGLE_NODE_SNAPSHOTS`, `KEYS_WITHOUT_OUTCOME`
+              `REBASED_WAITS`, `SINGLE_NODE_SNAPSHOTS`, `KEYS_WITHOUT_OUTCOME`, `HAZARDS`
 
 Each node announces its level at the start of every peer connection. Software that predates levels announces nothing,
 and is treated as level 1. When the leader is connected to every voter and all of them understand a level above the
@@ -120,6 +120,9 @@ REBASED_WAITS: Final = 10
 KEYS_WITHOUT_OUTCOME: Final = 10
 """From this level on, an idempotency key stays taken if a restore cannot find the outcome of its transaction."""
 
+HAZARDS: Final = 10
+"""From this level on, a transaction that a restore aborts without an excluded participant is kept for an operator."""
+
 SINGLE_NODE_SNAPSHOTS: Final = 10
 """A single node compacts its log only if it may use this level, because older versions cannot read a trimmed log."""
 
@@ -168,6 +171,7 @@ FIELD_LEVELS: Final[Mapping[tuple[type, str], int]] = {
     (Opened, "named"): NAMED_PARTICIPANTS,
     (Opened, "opener"): NAMED_PARTICIPANTS,
     (Begun, "covers"): COVERED_KEYS,
+    (Reconciled, "hazard"): HAZARDS,
 }
 """Fields that were added to an existing entry or part. Any value other than the default requires the given level."""
 

@@ -14,7 +14,7 @@ from outlast.coordinator.protocol.causes import cause_in
 from ..http_client import ApiResponse, BadCertificate, Caller, Unreachable
 from ..local.moved_participant import rename_warning
 from ..response_checks import NODE, PAGE, PARTICIPANTS, TRANSACTION, Shape, awaited, fits
-from . import credentials, expiry, mix_ups
+from . import credentials, expiry, heuristics, mix_ups
 from .capacity import judge_capacity
 from .causes import database_finding
 from .findings import (
@@ -267,14 +267,11 @@ def judge(facts: ClusterFacts, report: Report, *, limit_s: float) -> None:
         report.in_flight.append(flight)
         if txn.get("protocol") == SAGA:
             report.findings += judge_saga(txn, facts.now, limit_s=limit_s)
-        elif flight.age_s > limit_s and "heuristic" not in txn:
+        elif flight.age_s > limit_s and txn.get("heuristic") in (None, "hazard"):
             report.findings.append(_stuck(txn, flight))
     report.more_in_flight = facts.more
-    # Older versions ignore the filter, and return other transactions too.
     report.findings += judge_refused([*facts.refused, *(facts.unfinished or ())], facts.now)
-    heuristics = [txn for txn in facts.heuristics or () if "heuristic" in txn]
-    report.findings += [_heuristic(txn) for txn in heuristics if txn["heuristic"] != "incomplete"]
-    report.findings += _incomplete([txn for txn in heuristics if txn["heuristic"] == "incomplete"])
+    report.findings += heuristics.judge(facts.heuristics or ())
     report.restart = restart(facts)
 
 
@@ -510,71 +507,6 @@ def _stuck(txn: Mapping[str, Any], flight: InFlight) -> Finding:
         ),
         since=seconds_of(txn["started_at"]),
         about=(txn["gid"],),
-    )
-
-
-def _heuristic(txn: Mapping[str, Any]) -> Finding:
-    gid = txn["gid"]
-    if txn["heuristic"] == "contradicted":
-        rows = [row for row in txn["branches"] if "heuristic" in row and "resolved" not in row]
-        names = ", ".join(f"{row['branch']} is {row['heuristic']}" for row in rows)
-        branch = rows[0]["branch"] if rows else "NAME"
-        if any(row["heuristic"] == "unknown" for row in rows):
-            names += (
-                " (the participant has no record of work that it acknowledged: Outlast's tables may have been dropped,"
-                " emptied or restored from a backup, a failover may have lost the branch, or someone has ended it"
-                " manually)"
-            )
-        return Finding(
-            severity=Severity.CRITICAL,
-            code="contradicted",
-            where=f"transaction {gid}",
-            what=f"the decision is to {txn['decision']}, but a participant cannot apply it: {names}",
-            todo=(
-                "correct the data manually, then record how the branch ended: "
-                f"outlast tx resolve {gid} --branch {branch} --commit|--abort --note '...'"
-            ),
-            since=seconds_of(txn["decided_at"]),
-            about=(gid, *(row["branch"] for row in rows)),
-        )
-    rows = [row for row in txn["branches"] if "resolved" in row]
-    names = ", ".join(f"{row['branch']} {row['resolved']['outcome']}" for row in rows)
-    return Finding(
-        severity=Severity.WARNING,
-        code="resolved_by_hand",
-        where=f"transaction {gid}",
-        what=(
-            f"an operator resolved branches manually ({names}), "
-            + ("against" if txn["heuristic"] == "mixed" else "in accordance with")
-            + f" the decision to {txn['decision']}"
-        ),
-        todo=f"once the data is correct in all databases: outlast tx acknowledge {gid}",
-        since=min((at for row in rows if (at := seconds_of(row["resolved"]["at"])) is not None), default=None),
-        about=(gid, *(row["branch"] for row in rows)),
-    )
-
-
-def _incomplete(sagas: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
-    """Report all possibly incomplete sagas in one finding, because a restore may produce thousands."""
-    if not sagas:
-        return
-    gid = sagas[0]["gid"]
-    yield Finding(
-        severity=Severity.WARNING,
-        code="incomplete_saga",
-        where=f"transaction {gid}" if len(sagas) == 1 else f"{len(sagas)} transactions, such as {gid}",
-        what=(
-            "the saga may be incomplete: it has committed, but the restored backup lacked it. Participants record only "
-            "the steps that have started, so Outlast cannot tell whether any later steps are missing"
-        ),
-        todo=(
-            f"check which steps are done (outlast tx show {gid}; to list all such sagas: outlast tx list "
-            f"--heuristic), and perform any missing ones manually; then run outlast tx acknowledge {gid}. If you use "
-            "events, first clear their deliveries with outlast tx acknowledge --events, and check your subscribers' "
-            "data: events that were in flight when the cluster was lost may have been handled twice"
-        ),
-        since=min((at for txn in sagas if (at := seconds_of(txn["decided_at"])) is not None), default=None),
-        about=tuple(txn["gid"] for txn in sagas),
     )
 
 

@@ -112,7 +112,7 @@ class TransactionResult:
 
     decision: None while the transaction is undecided. Once set, it never changes.
     reason, retryable: why the transaction was aborted, and whether a new one may succeed.
-    heuristic: contradicted, mixed, incomplete or resolved, if the transaction did not complete normally.
+    heuristic: contradicted, mixed, hazard, incomplete or resolved, if the transaction did not complete normally.
     key: the idempotency key that it was submitted with.
     expires_at: when the transaction is aborted if it is still undecided.
     closing: why a saga is being cancelled, while the coordinator asks whether its pivot has already completed.

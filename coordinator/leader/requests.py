@@ -482,7 +482,7 @@ class Requests:
             raise Unprocessable(f"{why}; nothing was done", code="no_result")
 
     async def acknowledge(self, gid: str) -> Transaction:
-        """Log that an operator has dealt with a transaction's manual resolutions. Idempotent.
+        """Log that an operator has dealt with a transaction's heuristic outcome. Idempotent.
 
         Raises the errors of `_to_advance`; `Conflict` if nothing was resolved; `NotLeader`, `OutcomeUnknown`.
         """

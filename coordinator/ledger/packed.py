@@ -20,7 +20,7 @@ from ..protocol.transaction import Branch, Decision, StepKind, Transaction, Vote
 from ..wire import to_msgpack
 from .compressed_results import expanded
 
-COMMIT, RETRYABLE, _KEPT, _INCOMPLETE = 1, 2, 4, 8
+COMMIT, RETRYABLE, _KEPT, _INCOMPLETE, _HAZARD = 1, 2, 4, 8, 16
 _INTEGER_BYTES: Final = bytes(
     {0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9, 0xD0: 2, 0xD1: 3, 0xD2: 5, 0xD3: 9}.get(first, 1) for first in range(256)
 )
@@ -79,7 +79,7 @@ def is_row(packed: bytes, row: Any) -> bool:
     return (
         packed[:1] in _ROW_HEADS
         and all(type(value) in types for value, types in zip(row, _ROW_TYPES, strict=False))
-        and 0 <= row[_FLAGS] <= COMMIT | RETRYABLE | _KEPT | _INCOMPLETE
+        and 0 <= row[_FLAGS] <= COMMIT | RETRYABLE | _KEPT | _INCOMPLETE | _HAZARD
         and all(type(branch) is list and _is_branch(branch) for branch in row[_BRANCHES])
         and all(type(key) is str for key in covers_in(row))
     )
@@ -102,6 +102,8 @@ def pack(txn: Transaction) -> bytes:
     flags = (COMMIT if txn.decision is _COMMITTED else 0) | (RETRYABLE if txn.retryable else 0)
     if txn.incomplete:
         flags |= _INCOMPLETE
+    if txn.hazard:
+        flags |= _HAZARD
     row: list[Any] = [
         txn.ended_at,
         txn.started_at,
@@ -167,6 +169,7 @@ def unpack(cluster: str, number: int, packed: bytes) -> Transaction:
         acknowledged_at=row[10] if len(row) > 10 else None,
         incomplete=bool(flags & _INCOMPLETE),
         covers=covers_in(row),
+        hazard=bool(flags & _HAZARD),
     )
 
 

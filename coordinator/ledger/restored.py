@@ -26,8 +26,9 @@ from ..protocol.entries import (
     RestoreEntry,
 )
 from ..protocol.messages import Gid
+from ..protocol.record import replace as with_changes
 from ..protocol.registry import PROTOCOLS, SAGA, decided_unseen
-from ..protocol.transaction import Transaction, VoteKind
+from ..protocol.transaction import Decision, Transaction, VoteKind
 from ..reading.json_text import Malformed
 from ..reading.names import DELIVERED
 from .backup_file import NO_DIGEST, chained
@@ -147,8 +148,7 @@ class Restored:
         after = PROTOCOLS[before.protocol].evolve(before, decided, header)
         if after is None or after is before:
             return Applied(entry=entry, verdict=Verdict.UNCHANGED, txn=before)
-        ledger.store(gid.number, after)
-        return Applied(entry=entry, verdict=Verdict.APPLIED, txn=after)
+        return _store(ledger, entry, gid.number, after)
 
     def _note_lost(self, ledger: "Ledger", entry: LostRangeNoted) -> Applied:
         lost = self.lost
@@ -239,9 +239,7 @@ def _catch_up(ledger: "Ledger", header: Header, entry: Reconciled, number: int, 
         _drop_without_outcome(ledger, header, number, before)
         return Applied(entry=entry, verdict=Verdict.APPLIED)
     rebased = with_rebased_waits(before, ledger.time) if ledger.level >= REBASED_WAITS else before
-    after = caught_up(rebased, entry, header)
-    ledger.store(number, after)
-    return Applied(entry=entry, verdict=Verdict.APPLIED, txn=after)
+    return _store(ledger, entry, number, caught_up(rebased, entry, header))
 
 
 def _find_saga(ledger: "Ledger", header: Header, entry: Reconciled, gid: Gid) -> Applied:
@@ -255,8 +253,7 @@ def _find_saga(ledger: "Ledger", header: Header, entry: Reconciled, gid: Gid) ->
     txn = found_saga(entry, gid.epoch, header.at)
     if txn is None:
         return Applied(entry=entry, verdict=Verdict.MALFORMED)
-    ledger.store(gid.number, txn)
-    return Applied(entry=entry, verdict=Verdict.APPLIED, txn=txn)
+    return _store(ledger, entry, gid.number, txn)
 
 
 def _find(ledger: "Ledger", header: Header, entry: Reconciled, gid: Gid) -> Applied:
@@ -276,5 +273,12 @@ def _find(ledger: "Ledger", header: Header, entry: Reconciled, gid: Gid) -> Appl
         votes=tuple(BranchVote(branch=name, vote=VoteKind.PREPARED) for name in names),
     )
     txn = decided_unseen(decided, entry.branches, Header(epoch=gid.epoch, at=header.at))
-    ledger.store(gid.number, txn)
+    return _store(ledger, entry, gid.number, txn)
+
+
+def _store(ledger: "Ledger", entry: Reconciled, number: int, txn: Transaction) -> Applied:
+    # A saga that still waits for its pivot is not aborted yet, and the pivot's real outcome will decide it.
+    if entry.hazard and txn.decision is Decision.ABORT:
+        txn = with_changes(txn, hazard=True)
+    ledger.store(number, txn)
     return Applied(entry=entry, verdict=Verdict.APPLIED, txn=txn)

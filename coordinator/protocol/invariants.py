@@ -60,7 +60,8 @@ def _state_violations(txn: Transaction) -> Iterator[str]:
         yield "participants are merely named although the application has finished"
     if not set(names).isdisjoint(txn.named):
         yield "a branch is both named and enlisted"
-    if txn.acknowledged_at is not None and not (txn.incomplete or any(branch.resolved for branch in txn.branches)):
+    marked = txn.incomplete or txn.hazard or any(branch.resolved for branch in txn.branches)
+    if txn.acknowledged_at is not None and not marked:
         yield "acknowledged, and nothing was resolved"
     for branch in txn.branches:
         if (branch.resolved is None) != (branch.resolved_at is None):

@@ -81,12 +81,14 @@ class Heuristic(StrEnum):
 
     CONTRADICTED: a participant reports a state that contradicts the decision; an operator must investigate.
     MIXED: a branch was resolved by hand against the decision.
+    HAZARD: a restore aborted it without hearing from an excluded participant, whose part may have taken effect.
     INCOMPLETE: a restore found a committed saga that the backup lacked; steps after the decision may never be done.
     RESOLVED: a branch was resolved by hand in line with the decision.
     """
 
     CONTRADICTED = "contradicted"
     MIXED = "mixed"
+    HAZARD = "hazard"
     INCOMPLETE = "incomplete"
     RESOLVED = "resolved"
 
@@ -131,7 +133,7 @@ class Transaction(Record, frozen=True, tag=1, gc=False):
     timeout_ms: counted from `started_at`. A transaction that is still undecided by then is aborted.
     key, body_hash: the client's idempotency key, and the hash of the request that used it.
     active: an application is still working. It can enlist branches; no votes are requested, and no commit is possible.
-    acknowledged_at: when an operator confirmed that all manual resolutions have been dealt with.
+    acknowledged_at: when an operator confirmed that the heuristic outcome has been dealt with.
     closing: why the saga should abort, while the participant of its pivot is asked whether the pivot is done.
     incomplete: a restore found this saga, which the backup lacked. It has only the steps that participants recorded.
     retry_errors: for sagas only; see `Do`.
@@ -141,6 +143,7 @@ class Transaction(Record, frozen=True, tag=1, gc=False):
     opener: while active, identifies the request that named them, among all requests with the same key.
     covers: the idempotency keys of other transactions whose work this saga does, such as the events of a batch. It
         begins only if all of them are free, and holds them like its own key unless it ends aborted.
+    hazard: see `Heuristic.HAZARD`.
     """
 
     gid: str
@@ -164,6 +167,7 @@ class Transaction(Record, frozen=True, tag=1, gc=False):
     named: tuple[str, ...] = ()
     opener: str | None = None
     covers: tuple[str, ...] = ()
+    hazard: bool = False
 
     @property
     def state(self) -> State:
@@ -198,10 +202,10 @@ class Transaction(Record, frozen=True, tag=1, gc=False):
     def kept(self) -> bool:
         """Whether the transaction outlives its retention period because an operator has yet to acknowledge it.
 
-        This applies after a manual resolution, and to an incomplete saga that needs manual work.
+        This applies after a manual resolution, and to transactions that a restore may have left half done.
         """
         if self.acknowledged_at is None:
-            if self.incomplete and self.decision is _COMMIT:
+            if self.hazard or (self.incomplete and self.decision is _COMMIT):
                 return True
             for branch in self.branches:
                 if branch.resolved is not None:
@@ -212,6 +216,8 @@ class Transaction(Record, frozen=True, tag=1, gc=False):
     def heuristic(self) -> "Heuristic | None":
         """The heuristic outcome, whether acknowledged or not; None if the transaction is on its normal course."""
         found = Heuristic.INCOMPLETE if self.incomplete and self.decision is _COMMIT else None
+        if self.hazard:
+            found = Heuristic.HAZARD
         for branch in self.branches:
             if branch.resolved is None:
                 if branch.contradiction is not None and self.ended_at is None:

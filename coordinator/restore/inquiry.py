@@ -32,8 +32,10 @@ from ..leader.requests import Requests
 from ..ledger.ledger import Ledger
 from ..ledger.lost_range import LostRange
 from ..ledger.verdicts import Participant, Verdict
+from ..levels import HAZARDS
 from ..protocol.entries import Enlisted, LostRangeNoted, Reconciled
 from ..protocol.messages import Gid
+from ..protocol.record import replace
 from ..protocol.registry import SAGA
 from ..protocol.transaction import Decision, Transaction
 from .questions import NoAnswer, ParticipantQueries
@@ -269,7 +271,7 @@ class Inquiry:
                 case Found():
                     entries += judgement.branches
                 case Reconciled():
-                    entries.append(judgement)
+                    entries.append(judgement if self._ledger.level >= HAZARDS else replace(judgement, hazard=False))
         results = await asyncio.gather(
             *(self._requests.log(entry, _size_of(entry)) for entry in entries),
             return_exceptions=True,

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from ..protocol.entries import BranchPlan, BranchVote, Enlisted, Reconciled
+from ..protocol.record import replace
 from ..protocol.transaction import Decision, StepKind, Transaction, VoteKind
 
 EXCLUDED: Final = "participants were excluded"
@@ -110,13 +111,15 @@ def decide_unknown(
         return _found(gid, Decision.ABORT, "a participant has aborted it", owed, ("prepared", "aborted"))
     if waiting := _unheard(told, without):
         return Wait(names=waiting)
-    reason = f"its decision was lost, and no participant has committed it{caveat(told, without)}"
-    return _found(gid, Decision.ABORT, reason, found, ("prepared",))
+    reason = "its decision was lost, and no participant has committed it"
+    return with_caveat(_found(gid, Decision.ABORT, reason, found, ("prepared",)), without)
 
 
-def caveat(told: Mapping[str, ParticipantRecords | None], without: AbstractSet[str]) -> str:
-    """The clause that marks an abort as a guess, if an excluded participant might have known better."""
-    return f", but {EXCLUDED}" if without & told.keys() else ""
+def with_caveat(judgement: Judgement, without: AbstractSet[str]) -> Judgement:
+    """Mark an abort as a hazard if a participant was excluded, even one that has been unregistered since."""
+    if isinstance(judgement, Reconciled) and judgement.decision is Decision.ABORT and without:
+        return replace(judgement, reason=f"{judgement.reason}, but {EXCLUDED}", hazard=True)
+    return judgement
 
 
 def _unheard(told: Mapping[str, ParticipantRecords | None], without: AbstractSet[str]) -> tuple[str, ...]:
@@ -186,7 +189,7 @@ def decide_active(
     ended = any(each is not None and each.ended for each in told.values())
     if ended and "prepared" not in states and not any(_never_voted(txn, name, told) for name in _named(txn)):
         return Reconciled(gid=txn.gid, reason="it ended after the backup was taken, and its outcome is unknown")
-    return _aborted(txn, f"its commit had not been requested when the backup was taken{caveat(told, without)}")
+    return with_caveat(_aborted(txn, "its commit had not been requested when the backup was taken"), without)
 
 
 def _named(txn: Transaction) -> set[str]:
@@ -237,7 +240,7 @@ def decide_copied(
     if ended:
         return Reconciled(gid=txn.gid, reason="it ended after the backup was taken, and its outcome is unknown")
     if excluded:
-        return _aborted(txn, f"not known to be prepared everywhere, because {EXCLUDED}")
+        return replace(_aborted(txn, f"not known to be prepared everywhere, because {EXCLUDED}"), hazard=True)
     if mute:
         return Release()
     return Reconciled(gid=txn.gid, decision=Decision.COMMIT, votes=_votes(states))

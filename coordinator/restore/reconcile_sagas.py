@@ -23,7 +23,7 @@ from typing import Final
 from ..protocol.entries import BranchPlan, BranchVote, Reconciled
 from ..protocol.registry import deciding_steps
 from ..protocol.transaction import Branch, Decision, StepKind, Transaction, VoteKind, all_before
-from .reconcile import EXCLUDED, Judgement, ParticipantRecords, RecordedStep, Wait, caveat
+from .reconcile import EXCLUDED, Judgement, ParticipantRecords, RecordedStep, Wait, with_caveat
 
 _STEP, _PIVOT, _RETRY, _WAIT = StepKind.STEP, StepKind.PIVOT, StepKind.RETRY, StepKind.WAIT
 _DONE, _REFUSED, _UNDONE = VoteKind.DONE, VoteKind.REFUSED, VoteKind.UNDONE
@@ -55,14 +55,15 @@ def decide_saga(
     decision, reason = (txn.decision, None) if txn.decision is not None else _decision(txn, steps, ended=ended)
     if decision is None and ended:
         return Reconciled(gid=txn.gid, reason="it ended after the backup was taken, and its outcome is unknown")
-    if decision is None and any(
+    hazard = decision is None and any(
         answers[branch.participant] is None and branch.vote is not _DONE for branch in branches.values()
-    ):
+    )
+    if hazard:
         decision, reason = Decision.ABORT, f"not known to be done everywhere, because {EXCLUDED}"
     votes = _votes(txn, steps, decision, ended=ended)
     if decision is None or txn.decision is not None:
         return Reconciled(gid=txn.gid, votes=votes, goes_on=True)
-    return Reconciled(gid=txn.gid, decision=decision, reason=reason, votes=votes)
+    return Reconciled(gid=txn.gid, decision=decision, reason=reason, votes=votes, hazard=hazard)
 
 
 def _unheard(answers: Mapping[str, ParticipantRecords | None], without: AbstractSet[str]) -> tuple[str, ...]:
@@ -157,12 +158,11 @@ def decide_unseen_saga(gid: str, told: Mapping[str, ParticipantRecords | None], 
     decision, reason = _decision_unseen(steps)
     left = {step.name: step for step in steps if step.state in _TO_UNDO}
     if decision is Decision.ABORT:
-        reason += caveat(told, without)
         for name in _behind(steps, [step.name for step in steps if step.state == "undone"]):
             left.pop(name, None)
     if not left:
         return Wait(names=())
-    return Reconciled(
+    rebuilt = Reconciled(
         gid=gid,
         decision=decision,
         reason=reason,
@@ -178,6 +178,7 @@ def decide_unseen_saga(gid: str, told: Mapping[str, ParticipantRecords | None], 
         ),
         votes=tuple(BranchVote(branch=name, vote=_DONE) for name in left if name in _done(steps)),
     )
+    return with_caveat(rebuilt, without)
 
 
 def _done(steps: Collection[RecordedStep]) -> set[str]:

@@ -121,7 +121,7 @@ def _restored() -> Iterator[tuple[int, list[Entry]]]:
         yield 1, [CopyPiece(restore="r", index=index, data=data)]
     yield 1, [CopyInstalled(restore="r", pieces=len(pieces), digest=digest, epoch_base=100_002)]
     yield 100_003, [TookOver(node="n1"), LostRangeNoted(without="pay")]
-    yield 100_003, [Reconciled(gid="m-2-3", decision=Decision.ABORT, votes=_votes("stock"))]
+    yield 100_003, [Reconciled(gid="m-2-3", decision=Decision.ABORT, votes=_votes("stock"), hazard=True)]
     found = {"branches": _plans("stock"), "votes": _votes("stock")}
     yield 100_003, [Reconciled(gid="m-2-9", decision=Decision.COMMIT, **found)]  # type: ignore[arg-type]
     yield 100_003, [Reconciled(gid="m-1-3"), Reconciled(gid="m-1-4")]

@@ -51,8 +51,8 @@ IN_DOUBT_S = 'outlast_branch_in_doubt_oldest_seconds{participant="stock"}'
 DOWN_S = 'outlast_participant_down_seconds{participant="stock"}'
 SENT_AWAY = 'outlast_participant_sent_away_total{participant="stock"}'
 STUCK = 'outlast_steps_stuck{participant="stock"}'
-CONTRADICTED, MIXED, INCOMPLETE = (
-    f'outlast_heuristic_transactions{{kind="{kind}"}}' for kind in ("contradicted", "mixed", "incomplete")
+CONTRADICTED, MIXED, HAZARD, INCOMPLETE = (
+    f'outlast_heuristic_transactions{{kind="{kind}"}}' for kind in ("contradicted", "mixed", "hazard", "incomplete")
 )
 EXPIRY, DAY_S = 'outlast_certificate_expiry_timestamp_seconds{setting="tls.ca"}', 86_400
 N1, RELOAD_FAILED = {"instance": "n1", "job": "nodes"}, "outlast_credentials_reload_failed"
@@ -96,6 +96,8 @@ CASES = [
         STOCK,
     ),
     case("StepStuck", "until it was resolved", node("n1", {STUCK: lambda now: 1 if now < 14 else 0})),
+    case("HeuristicHazard", "one", node("n1", {HAZARD: since(14, 1)}), SHOP),
+    case("HeuristicHazard", "acknowledged", node("n1", {HAZARD: lambda now: 1 if now < 14 else 0})),
     case("IncompleteSagas", "one", node("n1", {INCOMPLETE: since(14, 1)}), SHOP),
     case("IncompleteSagas", "acknowledged", node("n1", {INCOMPLETE: lambda now: 1 if now < 14 else 0})),
     case("ResolvedByHand", "yesterday", node("n1", {MIXED: always(1)}), {**SHOP, "kind": "mixed"}, at_min=65),

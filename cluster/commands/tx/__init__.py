@@ -81,7 +81,7 @@ def tx_arguments(command: argparse.ArgumentParser) -> None:
         ("resolve", "record that a branch of a decided transaction was resolved manually", resolve_arguments),
         (
             "acknowledge",
-            "confirm that you have checked a manually resolved or incomplete transaction, so that it can expire",
+            "confirm that you have checked a transaction that needs attention, so that it can expire",
             acknowledge_arguments,
         ),
         ("give-up", "mark stuck events as handled, so that they are no longer retried", give_up_arguments),

@@ -151,7 +151,7 @@ def listing_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--heuristic",
         action="store_true",
-        help="only transactions that a participant contradicts, an operator resolved, or a restore marked incomplete",
+        help="only transactions that a participant contradicts, an operator resolved, or a restore left in doubt",
     )
     command.add_argument(
         "--limit", type=a_count, default=20, help="the maximum number of transactions to list (%(default)s)"

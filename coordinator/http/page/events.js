@@ -16,7 +16,7 @@ export function eventOf(txn) {
   const topic = txn.topic ?? (cleanup?.branch === "outlast.delivered" ? delivery.branch : null);
   if (!topic || key === undefined) return null;
   const publisher = cleanup?.participant ?? txn.participants.at(-1);
-  const state = txn.heuristic ? "resolved" : (batch ? BATCH_STATES : STATES)[txn.state] ?? txn.state;
+  const state = txn.heuristic && txn.heuristic !== "hazard" ? "resolved" : (batch ? BATCH_STATES : STATES)[txn.state] ?? txn.state;
   if (!batch) return { topic, key, publisher, subscriber, state };
   const keys = (txn.covers ?? []).flatMap((covered) => KEY.exec(covered)?.[1] ?? []);
   return { topic, key: `a batch of ${key} events`, keys, publisher, subscriber, state };

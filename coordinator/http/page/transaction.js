@@ -79,6 +79,7 @@ function heuristic(txn) {
   return {
     contradicted: "A participant reports a state that contradicts the decision. Inspect its database.",
     mixed: `A branch was resolved manually, contrary to the decision.${seen}`,
+    hazard: `A restore aborted it without hearing from an excluded participant, which may have done its part anyway. Check the data.${seen}`,
     incomplete: `This saga was recovered after a restore. Its last steps may never run.${seen}`,
     resolved: `A branch was resolved manually, in line with the decision.${seen}`,
   }[txn.heuristic];
@@ -249,7 +250,7 @@ function acknowledge(txn) {
   return question({
     title: "Acknowledge this transaction?",
     subject: subjectOf(txn),
-    text: ["A branch was resolved manually. Once acknowledged, the transaction no longer needs attention and will expire normally."],
+    text: ["Check first that its data is correct in all databases. Once acknowledged, the transaction no longer needs attention and will expire normally."],
     yes: "Acknowledge",
     act: () => ask(path(txn, "acknowledge"), { method: "POST" }),
   });

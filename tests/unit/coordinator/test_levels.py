@@ -291,7 +291,7 @@ def test_a_cluster_of_level_1_writes_snapshots_that_older_software_reads():
     # sagas.
     later = {"active", "acknowledged_at", "resolved", "resolved_at", "note", "compressed"}
     later |= {"closing", "kind", "after", "for_ms", "due_at", "incomplete", "retry_errors", "reserved"}
-    later |= {"named", "opener", "covers"}
+    later |= {"named", "opener", "covers", "hazard"}
     most = {
         **{tag: len({field.name for field in fields(kind)} - later) for tag, kind in ((1, Transaction), (2, Branch))},
         3: 3,

@@ -23,8 +23,9 @@ from outlast.coordinator.ledger.lost_range import (
 from outlast.coordinator.ledger.outcomes_by_key import _OUTLINE
 from outlast.coordinator.ledger.snapshot_format import RECORDS
 from outlast.coordinator.ledger.verdicts import Knowledge, Verdict
-from outlast.coordinator.levels import LASTING_KEYS, NEWEST, SAGAS
+from outlast.coordinator.levels import HAZARDS, LASTING_KEYS, NEWEST, SAGAS
 from outlast.coordinator.protocol.entries import (
+    Acknowledged,
     Begun,
     BranchPlan,
     BranchVote,
@@ -414,6 +415,23 @@ def test_a_backup_taken_during_reconciliation_can_be_restored():
     assert second.lost.high > first.lost.high
     assert second.lost.without == ()
     assert second.knowledge("m-500-1") is Knowledge.LOST
+
+
+@pytest.mark.parametrize("level", [HAZARDS - 1, HAZARDS])
+def test_a_hazard_survives_retention_and_snapshots_until_it_is_acknowledged(level):
+    ledger, gid = restored(new()), "m-30-1"
+    do(ledger, TookOver(node="n1"), Raised(level=level), epoch=BASE + 1)
+    abort = Reconciled(gid=gid, decision=Decision.ABORT, branches=plans("a"), votes=votes("a"), hazard=True)
+    do(ledger, abort, Ended(gid=gid), LostRangeNoted(closed=True))
+    if level < HAZARDS:
+        assert ledger.get(gid) is None, "an older node could not store it"
+        return
+    expire = Forgotten(floor=ledger.floor, before=1_000)
+    do(ledger, expire)
+    ledger = reborn(ledger)
+    assert (ledger.get(gid).heuristic, len(ledger.heuristic())) == ("hazard", 1)
+    do(ledger, Acknowledged(gid=gid), expire)
+    assert (ledger.get(gid), ledger.heuristic()) == (None, [])
 
 
 def test_rows_added_by_reconciliation_are_listed_in_order():

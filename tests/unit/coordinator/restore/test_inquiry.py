@@ -7,6 +7,9 @@ import pytest
 from msgspec import structs
 
 from outlast import Refuse
+from outlast.cluster.doctor import cluster as doctor
+from outlast.cluster.doctor.findings import Report
+from outlast.cluster.http_client import Caller
 from outlast.cluster.replication.memory_log import MemoryLog
 from outlast.coordinator.ledger.ledger import Ledger
 from outlast.coordinator.ledger.lost_range import CLOCK_OFFSETS
@@ -401,10 +404,26 @@ async def test_reconciliation_waits_for_a_participant_that_does_not_answer(world
             assert reply.json["without"] == ["a"]
             await life.closed()
             assert (await world.states(gid))[gid] == "ca", "which is what leaving it out may cost"
+            await assert_doctor_reports_hazard_until_acknowledged(life, gid)
         else:
             await life.node.register("a", life.servers[0].url)
             await life.closed()
             assert (await world.states(gid))[gid] == "cc"
+            assert life.node.node.ledger.heuristic() == []
+
+
+async def assert_doctor_reports_hazard_until_acknowledged(life, gid):
+    async def hazards():
+        report = Report()
+        async with Caller([life.node.url]) as caller:
+            doctor.judge(await doctor.look(caller), report, limit_s=60)
+        return [(each.severity, each.about) for each in report.findings if each.code == "heuristic_hazard"]
+
+    await eventually(lambda: life.node.node.ledger.get(gid).ended_at is not None)
+    assert await hazards() == [("critical", (gid,))]
+    reply = await life.node.call("POST", f"/v1/transactions/{gid}/acknowledge")
+    assert (reply.status, reply.json["heuristic"]) == (200, "hazard")
+    assert await hazards() == []
 
 
 async def away(_batch):
@@ -415,6 +434,9 @@ def test_the_abort_of_an_active_transaction_mentions_an_exclusion():
     txn = Transaction(gid="m-5-1", protocol="2pc", epoch=5, branches=(), timeout_ms=1, started_at=0, active=True)
     assert "participants were excluded" in decide_active(txn, of(NOTHING, SILENT), {"p1"}).reason
     assert "excluded" not in decide_active(txn, of(NOTHING, NOTHING), NOBODY).reason
+    assert decide_active(txn, of(NOTHING, SILENT), {"p1"}).hazard
+    assert decide_active(txn, of(NOTHING), {"unregistered"}).hazard
+    assert not decide_active(txn, of(NOTHING, NOTHING), NOBODY).hazard
 
 
 async def assert_key_is_taken(life, key, gid):

@@ -236,6 +236,7 @@ async def test_nothing_is_sent_before_all_have_answered(shops):
         assert (await life.node.call("PUT", "/v1/reconciliation", {"without": "b"})).status == 200
         await eventually(lambda: life.txn(gid).decision is ABORT)
         assert "participants were excluded" in life.txn(gid).reason
+        assert (life.txn(gid).heuristic, life.txn(gid).kept) == ("hazard", True)
 
 
 @pytest.mark.slow
@@ -341,6 +342,7 @@ async def test_reconciliation_waits_for_a_participant_that_runs_steps_but_cannot
             assert (await life.node.call("PUT", "/v1/reconciliation", {"without": "c"})).status == 200
         await eventually(lambda: (txn := life.txn(gid)) is not None and txn.ended_at is not None)
         assert shops.left(gid) == ""
+        assert life.txn(gid).heuristic == ("hazard" if does_steps else None)
 
 
 async def test_invalid_answers_do_not_abort_a_round(monkeypatch):

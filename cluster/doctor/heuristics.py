@@ -1,0 +1,109 @@
+"""Reports heuristic outcomes: transactions whose data an operator must check."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from .findings import Finding, Severity, seconds_of
+
+
+def judge(transactions: Iterable[Mapping[str, Any]]) -> Iterable[Finding]:
+    """The findings about a list of heuristic transactions. Older versions ignore the filter, and list others too."""
+    marked = [txn for txn in transactions if "heuristic" in txn]
+    yield from (_heuristic(txn) for txn in marked if txn["heuristic"] not in ("hazard", "incomplete"))
+    yield from _hazards([txn for txn in marked if txn["heuristic"] == "hazard"])
+    yield from _incomplete([txn for txn in marked if txn["heuristic"] == "incomplete"])
+
+
+def _heuristic(txn: Mapping[str, Any]) -> Finding:
+    gid = txn["gid"]
+    if txn["heuristic"] == "contradicted":
+        rows = [row for row in txn["branches"] if "heuristic" in row and "resolved" not in row]
+        names = ", ".join(f"{row['branch']} is {row['heuristic']}" for row in rows)
+        branch = rows[0]["branch"] if rows else "NAME"
+        if any(row["heuristic"] == "unknown" for row in rows):
+            names += (
+                " (the participant has no record of work that it acknowledged: Outlast's tables may have been dropped,"
+                " emptied or restored from a backup, a failover may have lost the branch, or someone has ended it"
+                " manually)"
+            )
+        return Finding(
+            severity=Severity.CRITICAL,
+            code="contradicted",
+            where=f"transaction {gid}",
+            what=f"the decision is to {txn['decision']}, but a participant cannot apply it: {names}",
+            todo=(
+                "correct the data manually, then record how the branch ended: "
+                f"outlast tx resolve {gid} --branch {branch} --commit|--abort --note '...'"
+            ),
+            since=seconds_of(txn["decided_at"]),
+            about=(gid, *(row["branch"] for row in rows)),
+        )
+    rows = [row for row in txn["branches"] if "resolved" in row]
+    names = ", ".join(f"{row['branch']} {row['resolved']['outcome']}" for row in rows)
+    return Finding(
+        severity=Severity.WARNING,
+        code="resolved_by_hand",
+        where=f"transaction {gid}",
+        what=(
+            f"an operator resolved branches manually ({names}), "
+            + ("against" if txn["heuristic"] == "mixed" else "in accordance with")
+            + f" the decision to {txn['decision']}"
+        ),
+        todo=f"once the data is correct in all databases: outlast tx acknowledge {gid}",
+        since=min((at for row in rows if (at := seconds_of(row["resolved"]["at"])) is not None), default=None),
+        about=(gid, *(row["branch"] for row in rows)),
+    )
+
+
+def _incomplete(sagas: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
+    """Report all possibly incomplete sagas in one finding, because a restore may produce thousands."""
+    if not sagas:
+        return
+    gid = sagas[0]["gid"]
+    yield Finding(
+        severity=Severity.WARNING,
+        code="incomplete_saga",
+        where=_where(sagas),
+        what=(
+            "the saga may be incomplete: it has committed, but the restored backup lacked it. Participants record only "
+            "the steps that have started, so Outlast cannot tell whether any later steps are missing"
+        ),
+        todo=(
+            f"check which steps are done (outlast tx show {gid}; to list all such sagas: outlast tx list "
+            f"--heuristic), and perform any missing ones manually; then run outlast tx acknowledge {gid}. If you use "
+            "events, first clear their deliveries with outlast tx acknowledge --events, and check your subscribers' "
+            "data: events that were in flight when the cluster was lost may have been handled twice"
+        ),
+        since=_first_decision(sagas),
+        about=tuple(txn["gid"] for txn in sagas),
+    )
+
+
+def _hazards(aborts: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
+    if not aborts:
+        return
+    yield Finding(
+        severity=Severity.CRITICAL,
+        code="heuristic_hazard",
+        where=_where(aborts),
+        what=(
+            "the data may be inconsistent: a restore aborted the transaction without hearing from an excluded "
+            "participant, which may have done its part anyway"
+        ),
+        todo=(
+            "list these transactions with outlast tx list --heuristic. Check and correct the data of each one, and "
+            f"then run outlast tx acknowledge {aborts[0]['gid']}. Other transactions may be known only to the excluded "
+            "participant, so also audit your data for the whole time since the backup"
+        ),
+        since=_first_decision(aborts),
+        about=tuple(txn["gid"] for txn in aborts),
+    )
+
+
+def _where(transactions: Sequence[Mapping[str, Any]]) -> str:
+    gid = transactions[0]["gid"]
+    return f"transaction {gid}" if len(transactions) == 1 else f"{len(transactions)} transactions, such as {gid}"
+
+
+def _first_decision(transactions: Sequence[Mapping[str, Any]]) -> float | None:
+    return min((at for txn in transactions if (at := seconds_of(txn["decided_at"])) is not None), default=None)
