@@ -150,6 +150,10 @@ CREDENTIALS: Final[Shape] = {
     "participant_tokens": lambda value: isinstance(value, dict) and all(map(printable, value.values())),
     "needs_reload": [printable],
     "needs_restart": [printable],
+    "client_cas": [printable],
+    "edited_settings": [lambda value: isinstance(value, str)],
+    "config_error": lambda value: value is None or isinstance(value, str),
+    "missing_files": [lambda value: isinstance(value, str)],
 }
 PARTICIPANTS: Final[Shape] = {
     "participants": [

@@ -5,6 +5,7 @@ config  limits      a node's settings; its limits and timeouts
 tls                 a node's certificates and keys
 callers             the API's callers and their roles, and the file that lists them
 credentials         the tokens and callers in effect, which SIGHUP reloads
+pending_restart     what a restart would change, and whether the node could start again
 descriptors         raises the limit on open files
 levels              which log entries each version of the software understands
 errors              the errors of the API, with their codes

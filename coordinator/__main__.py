@@ -27,13 +27,14 @@ from outlast.cluster.replication.solo import SoloLog
 from outlast.cluster.replication.storage.disk import create_folder
 
 from .config import ConfigError, NodeConfig, split_address
-from .credentials import Credentials, needs_restart
+from .credentials import Credentials
 from .descriptors import make_room
 from .http.audit import AUDIT_LOGGER
 from .http.routes.kill_on_request import Trial
 from .ledger.cluster_name import check_cluster_name
 from .levels import SINGLE_NODE_SNAPSHOTS
 from .node import Node
+from .pending_restart import config_edits, needs_restart
 from .reading.files import path_of
 from .restore.generation import claim, identity
 from .serving.long_lived import freeze_imported_modules
@@ -139,6 +140,14 @@ def _reload(tls: Tls, credentials: Credentials) -> None:
     for setting in needs_restart(tls.config, tls):
         what = "a new secret" if setting == "secret_file" else "the removal of a CA"
         _log.warning("%s has changed, but %s takes effect only when the node restarts", setting, what)
+    edits = config_edits(tls.config)
+    if edits.error is not None:
+        _log.error("the configuration file has become invalid, so this node could not restart: %s", edits.error)
+    elif edits.settings:
+        _log.warning(
+            "SIGHUP does not reload the configuration file; restart the node to apply the changes to %s",
+            ", ".join(edits.settings),
+        )
 
 
 def _reload_credentials(credentials: Credentials) -> None:

@@ -33,6 +33,7 @@ __all__ = [
     "Timing",
     "TlsFiles",
     "check_token",
+    "read_toml",
     "split_address",
     "valid_url",
 ]
@@ -139,6 +140,15 @@ class ParticipantFiles:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ConfigSource:
+    """The file that a node's settings were read from, its contents at that time, and the id that was given with it."""
+
+    path: Path
+    values: Mapping[str, Any] = field(repr=False)
+    node: str | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
     """All settings of one node.
 
@@ -157,6 +167,7 @@ class NodeConfig:
     participant_token: if set, sent to participants as a bearer token.
     participant_token_file: the file that `participant_token` was read from, if any.
     tls: can be None only if all addresses are on loopback.
+    source: None unless the settings come from a file.
     """
 
     cluster: str
@@ -179,6 +190,7 @@ class NodeConfig:
     callers_file: Path | None = None
     participant_token_file: Path | None = field(default=None, compare=False)
     secret_file: Path | None = field(default=None, compare=False)
+    source: ConfigSource | None = field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         require(
@@ -276,16 +288,12 @@ class NodeConfig:
 
         Relative paths are resolved against the file's directory.
         """
+        plain = read_toml(path)
         try:
-            plain = tomllib.loads(text_in(path))
-        except OSError as error:
-            raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
-        except (ValueError, RecursionError) as error:  # invalid TOML or encoding, or a number with thousands of digits
-            raise ConfigError(f"{path} is not TOML: {error}") from error
-        try:
-            return NodeConfig.of(plain, base=path.parent, node=node)
+            config = NodeConfig.of(plain, base=path.parent, node=node)
         except ConfigError as error:
             raise ConfigError(f"{path}: {error}") from error
+        return replace(config, source=ConfigSource(path=path, values=plain, node=node))
 
     @staticmethod
     def load_own(path: Path) -> "NodeConfig":
@@ -343,6 +351,16 @@ class NodeConfig:
             participant_token_file=read_from.get("participant_token"),
             secret_file=read_from.get("secret"),
         )
+
+
+def read_toml(path: Path) -> dict[str, Any]:
+    """The contents of a configuration file. Raises `ConfigError`."""
+    try:
+        return tomllib.loads(text_in(path))
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
+    except (ValueError, RecursionError) as error:  # invalid TOML or encoding, or a number with thousands of digits
+        raise ConfigError(f"{path} is not TOML: {error}") from error
 
 
 def split_address(address: str, what: str) -> tuple[str, int]:
@@ -414,7 +432,7 @@ _SECTION_OF: Final = {
 _IN_FILES: Final = ("secret", "participant_token")
 """Settings that can be read from a separate file, named by `NAME_file`."""
 
-_NO_SETTINGS: Final = ("https", "older_tokens", "participant_token_file", "secret_file")
+_NO_SETTINGS: Final = ("https", "older_tokens", "participant_token_file", "secret_file", "source")
 """Fields that follow from other settings."""
 
 

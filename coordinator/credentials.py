@@ -10,8 +10,7 @@ from .callers import Callers, read_callers, token_hash
 from .config import ConfigError, NodeConfig, check_token
 from .limits import require
 from .reading.file_changes import changed, digests
-from .reading.files import Unusable, secret_lines, tokens_in
-from .tls import Tls
+from .reading.files import Unusable, secret_lines
 
 _PREFIX: Final = "participant-"
 _SUFFIX: Final = ".token"
@@ -110,21 +109,6 @@ class Credentials:
         callers = None if path is None else _callers(path, tokens)
         own = {} if folder is None else own_tokens(folder)
         self.tokens, self.callers, self._common_token, self._own_tokens = tokens, callers, common, own
-
-
-def needs_restart(config: NodeConfig, tls: Tls) -> list[str]:
-    """The settings whose files have changed in a way that SIGHUP cannot apply."""
-    return ["secret_file"] * _secret_has_changed(config) + tls.removed_authorities()
-
-
-def _secret_has_changed(config: NodeConfig) -> bool:
-    try:
-        path = config.secret_file
-        return path is not None and path.is_file() and tokens_in(path) != [config.secret]
-    except OSError:
-        return False  # some deployments make the file unreadable once the node has started
-    except Unusable:
-        return True
 
 
 def _rereadable(path: Path | None) -> Path | None:

@@ -23,6 +23,7 @@ from typing import TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 from cryptography.x509.oid import NameOID
 
@@ -298,6 +299,11 @@ class Tls:
     def changed_files(self) -> list[str]:
         """The settings whose certificates or keys have changed since they were last loaded."""
         return changed(self.digests, _digests(self.config))
+
+    def client_authorities(self) -> list[str]:
+        """Short fingerprints of the unexpired CAs whose client certificates the API accepts."""
+        trusted, now = self.authorities.get("tls.client_ca", ()), datetime.now(UTC)
+        return sorted(each.fingerprint(SHA256())[:4].hex() for each in trusted if each.not_valid_after_utc > now)
 
     def removed_authorities(self) -> list[str]:
         """The settings whose files have lost a CA that is still valid, and that the node therefore still trusts."""

@@ -317,7 +317,9 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
             f"node {node.url}",
             Severity.WARNING,
             "node_down",
-            f"the node does not answer: {node.trouble}; the cluster needs {majority} of its {size} nodes",
+            f"the node rejects the doctor's token: {node.trouble}"
+            if node.rejects_token
+            else f"the node does not answer: {node.trouble}; the cluster needs {majority} of its {size} nodes",
             _remedy_for_silence(node, is_learner=node.url in learners),
         )
     yield from _clocks(said)
@@ -355,7 +357,8 @@ def _remedy_for_silence(node: NodeFacts, *, is_learner: bool) -> str:
     if node.rejects_token:
         return (
             "the node is running, but rejects a token that other nodes accept: give it the same token file and "
-            "callers file as the others, and send it SIGHUP"
+            "callers file as the others, and send it SIGHUP. If its configuration lacks a setting for one of those "
+            "files, add the setting and restart the node"
         )
     if is_learner:
         return (

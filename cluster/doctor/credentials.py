@@ -37,7 +37,9 @@ def judge(said: Sequence[Mapping[str, Any]], loaded: Loaded, participants: Itera
     """The findings about credentials. `said` holds the nodes' responses to `GET /v1/cluster`."""
     for says in said:
         yield from _unapplied(says, loaded.get(says["node"], {}))
+        yield from _next_start(f"node {says['node']}", loaded.get(says["node"], {}))
     yield from _callers(said)
+    yield from _client_authorities(loaded)
     comparable = _with_same_secret(said, loaded)
     tokens = {node: ", ".join(sorted(set(each["tokens"]))) or "none" for node, each in comparable.items()}
     if len(set(tokens.values())) > 1:
@@ -113,16 +115,58 @@ def _unapplied(says: Mapping[str, Any], loaded: Mapping[str, Any]) -> Iterable[F
         yield finding(where, Severity.WARNING, "restart_needed", what, todo)
 
 
+def _next_start(where: str, loaded: Mapping[str, Any]) -> Iterable[Finding]:
+    if error := loaded.get("config_error"):
+        yield finding(
+            where,
+            Severity.WARNING,
+            "config_invalid",
+            f"the node could not restart, because its configuration file has become invalid: {error}",
+            "correct the file before you restart the node",
+        )
+    if edited := loaded.get("edited_settings"):
+        yield finding(
+            where,
+            Severity.WARNING,
+            "restart_needed",
+            f"these settings were edited in the configuration file, but are not in effect yet: {', '.join(edited)}",
+            "restart the node, because SIGHUP does not reload that file. Restart only one node at a time",
+        )
+    # Some deployments delete their secrets on purpose once the node has read them.
+    if missing := loaded.get("missing_files"):
+        yield finding(
+            where,
+            Severity.INFO,
+            "files_missing",
+            f"the node needs these files in order to restart, but they are missing or unreadable: {', '.join(missing)}",
+            "restore the files, unless your deployment creates them before every start",
+        )
+
+
+def _client_authorities(loaded: Loaded) -> Iterable[Finding]:
+    trusted = {node: ", ".join(each["client_cas"]) or "none" for node, each in loaded.items()}
+    if len(set(trusted.values())) > 1:
+        yield finding(
+            "cluster",
+            Severity.WARNING,
+            "client_cas_differ",
+            "the nodes trust different CAs for client certificates, so a certificate may work on only some of them. "
+            f"Fingerprints: {_listed(trusted)}",
+            "give all nodes the same tls.client_ca, and restart the nodes that you changed, one at a time",
+        )
+
+
 def _callers(said: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
     digests = {says["node"]: str(says.get("callers_digest") or "none")[:16] for says in said}
     if len(set(digests.values())) > 1:
+        unset = ". If a node lacks the setting callers_file, add it and restart" if "none" in digests.values() else ""
         yield finding(
             "cluster",
             Severity.WARNING,
             "callers_differ",
             "the nodes have loaded different callers, so a new token may fail or a revoked one may work: "
             f"{_listed(digests)}",
-            f"copy the same callers file {_EVERY_NODE}",
+            f"copy the same callers file {_EVERY_NODE}{unset}",
         )
 
 

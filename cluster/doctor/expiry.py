@@ -87,5 +87,7 @@ def judge(expiries: Sequence[Expiry], now: float) -> Iterable[Finding]:
                 Severity.CRITICAL if at - now < CRITICAL_S else Severity.WARNING,
                 "certificate_expiring",
                 f"{what} {'expires' if at > now else 'expired'} at {date(at)}; new connections fail after that",
-                "replace the certificate, and send the process SIGHUP (`outlast help SECURITY`)",
+                'replace the CA on all nodes, participants and clients ("The CA" in `outlast help SECURITY`)'
+                if what.endswith("ca")
+                else "replace the certificate, and send the process SIGHUP (`outlast help SECURITY`)",
             )

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from outlast.coordinator.telemetry.printing import say
 
-from ..http_client import Caller, Unreachable, Unverified
+from ..http_client import Caller, OtherScheme, Unreachable, Unverified
 
 _LOOK_S: Final = 1.0
 
@@ -69,6 +69,8 @@ async def _answers(url: str, ca: Path | None) -> bool:
     async with Caller(ca=ca) as caller:  # without a token: the server there may not belong to this cluster
         try:
             await caller.once("GET", f"{url}/healthz", within_s=_LOOK_S)
+        except OtherScheme:
+            return False  # the participant has switched to or from TLS on the same port
         except Unverified:
             return True
         except Unreachable:

@@ -13,7 +13,7 @@ from ..protocol.messages import USER_AGENT
 from ..reading.addresses import why_unanswered
 from ..reading.json_text import json_value
 from ..telemetry.tracing import trace_headers
-from .tls import context_of
+from .tls import ClientCertificate, context_of
 
 MAX_ANSWER_BYTES: Final = 64 << 20
 """The largest response accepted. A page of a thousand transactions is smaller, so no node sends this much."""
@@ -107,6 +107,7 @@ class Sender:
         if (certificate is None) != (key is None):
             raise ValueError("certificate and key must be given together")
         self._tls = None if ca is None and certificate is None else context_of(ca, certificate, key)
+        self._certificate = None if certificate is None else ClientCertificate(certificate)
         self._connections: Connections | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the connections belong to, once a request has been sent."""
@@ -188,12 +189,18 @@ class Sender:
             if cause is None or isinstance(cause, TimeoutError):
                 return Failed(f"{url}: {error}", done=False)
             distrusted = isinstance(cause, ssl.SSLCertVerificationError)
-            return Failed(f"{url}: {why_unanswered(cause)}", done=False, gone=True, distrusted=distrusted)
+            hint = self._certificate_hint() if isinstance(cause, ssl.SSLError | ConnectionResetError) else ""
+            why = why_unanswered(cause) + ("" if distrusted else hint)
+            return Failed(f"{url}: {why}", done=False, gone=True, distrusted=distrusted)
         if isinstance(error, NotAnswered):
             return Failed(f"{url} did not answer within {timeout_s:.3g} s", done=True)
         is_known = self._heard or url.startswith("https")
         perhaps = "" if is_known else "; if the node uses TLS, its URL must start with https"
-        return Failed(f"{url}: {error}{perhaps}", done=True, gone=isinstance(error, Disconnected))
+        hint = self._certificate_hint() if url.startswith("https") else ""
+        return Failed(f"{url}: {error}{perhaps}{hint}", done=True, gone=isinstance(error, Disconnected))
+
+    def _certificate_hint(self) -> str:
+        return "" if self._certificate is None else self._certificate.hint(was_accepted=self._heard)
 
 
 def _json(raw: bytes) -> Any:

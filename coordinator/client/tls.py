@@ -1,8 +1,15 @@
-"""Creates the Python client's TLS context, with errors that name the unusable file."""
+"""Creates the Python client's TLS context, with errors that name the unusable or expired file."""
 
+import logging
 import os
 import ssl
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Final
+
+_log = logging.getLogger(__name__)
+
+_EXPIRES_SOON: Final = timedelta(days=30)
 
 File = str | os.PathLike[str] | None
 
@@ -24,3 +31,28 @@ def context_of(ca: File, certificate: File, key: File) -> ssl.SSLContext:
         said = why_refused(files[0]) or why_refused(*files[-2:]) or f"{', '.join(map(str, files))}: {error}"
         raise ssl.SSLError(said) from error
     return context
+
+
+class ClientCertificate:
+    """Explains why a node may have closed a connection. A node that rejects a certificate sends no response."""
+
+    def __init__(self, file: str | os.PathLike[str]) -> None:
+        """An expired certificate is only logged, because it does no harm at nodes that do not ask for one."""
+        from ..reading.pem import first_expiry  # imported late because it loads slowly
+
+        self._path = Path(file)
+        self._expires = first_expiry(self._path)
+        if self._expires is not None and self._expires - datetime.now(UTC) < _EXPIRES_SOON:
+            _log.warning("%s; replace it with a new certificate", self._validity(self._expires))
+
+    def _validity(self, expires: datetime) -> str:
+        verb = "expires" if expires > datetime.now(UTC) else "expired"
+        return f"the client certificate {self._path} {verb} on {expires:%Y-%m-%d %H:%M} UTC"
+
+    def hint(self, *, was_accepted: bool) -> str:
+        """A clause for the error about a closed connection. `was_accepted`: a node has responded to this client."""
+        if self._expires is not None and self._expires <= datetime.now(UTC):
+            return f"; {self._validity(self._expires)}"
+        if was_accepted:
+            return ""
+        return f"; if the node has rejected the client certificate {self._path}, its log says why"

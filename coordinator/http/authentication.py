@@ -58,7 +58,8 @@ def authenticate(head: Head, credentials: Credentials) -> Caller:
             return _named(head.certified, callers, tokens[0])
         if "proof" in head.url.query:
             raise Unauthorized(f"a signed link's `path` accepts only POST. {HOW_TO_OPEN_LINK}")
-        raise Unauthorized("send the configured token: Authorization: Bearer <token> (`outlast`: --token-file)")
+        other = ", or a client certificate" if credentials.accepts_certificates else ""
+        raise Unauthorized(f"send the configured token: Authorization: Bearer <token> (`outlast`: --token-file){other}")
     if _is_among(given, tokens):
         return _with_cluster_token(head, credentials)
     if callers is None:

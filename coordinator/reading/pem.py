@@ -1,6 +1,7 @@
-"""Explains why OpenSSL rejects a certificate or key file, in the cases where its only message is "PEM lib"."""
+"""Explains why a certificate or key file is rejected, in the cases where OpenSSL's error does not say."""
 
 import re
+from datetime import datetime
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +14,14 @@ from .files import UTF_16
 _BOUNDARY: Final = re.compile(rb"-----(?:BEGIN|END) (?:[A-Z0-9]+ )*(?:CERTIFICATE|PRIVATE KEY)-----")
 _MARK: Final = b"\xef\xbb\xbf"
 """The byte order mark with which some editors on Windows begin a text."""
+
+
+def first_expiry(path: Path) -> datetime | None:
+    """When the first of the certificates in a file expires; None for a format that only OpenSSL can read."""
+    try:
+        return min(each.not_valid_after_utc for each in x509.load_pem_x509_certificates(path.read_bytes()))
+    except (ValueError, x509.InvalidVersion):
+        return None
 
 
 def why_refused(certificate: Path, key: Path | None = None) -> str | None:

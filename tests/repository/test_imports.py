@@ -63,6 +63,7 @@ LAYERS = (
     ("serving",),
     ("levels",),
     ("config", "limits", "errors", "tls", "connections", "descriptors", "wire", "callers", "credentials"),
+    ("pending_restart",),
     ("ledger",),
     ("leader",),
     ("restore",),

@@ -127,7 +127,8 @@ class TlsListener:
                 self._protocol, connection, ssl=self._context, ssl_handshake_timeout=self._handshake_timeout_s
             )
         except ssl.SSLError as error:
-            self._complain(who, f"{error.reason or error}")
+            detail = f" ({error.verify_message})" if isinstance(error, ssl.SSLCertVerificationError) else ""
+            self._complain(who, f"{error.reason or error}{detail}")
         except (ConnectionResetError, BrokenPipeError) as error:
             # A client that only checks whether the port is open is not logged.
             _log.debug("%s closed the connection during the TLS handshake: %s", who, error)

@@ -158,8 +158,8 @@ def at_start(
     stored = found = load(disk)
     if found is not None and found.node != node:
         raise VoterStatusRefused(
-            f"{disk.where()} belongs to {found.node}, but this node is {node}: using it would break the promises "
-            f"that {found.node} has made. Use this node's own directory. Nothing was changed"
+            f"{disk.where()} belongs to {found.node}, but this node is {node}: the directory holds the votes and "
+            f"the log of {found.node}. Use this node's own directory. Nothing was changed"
         )
     if found is not None and found.voter and not has_log:
         raise VoterStatusRefused(

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from ...credentials import needs_restart
+from ...pending_restart import config_edits, missing_files, needs_restart
 from ..exchange import HttpResponse, Request, Route, answer
 from .route_group import Parts, RouteGroup
 
@@ -19,11 +19,16 @@ class LoadedCredentials(RouteGroup):
         return [Route("GET", "/v1/credentials", self._show)]
 
     async def _show(self, _request: Request) -> HttpResponse:
-        reload, restart = await asyncio.to_thread(self._unapplied)
-        return answer({**self._credentials.fingerprints(), "needs_reload": reload, "needs_restart": restart})
+        loaded = {**self._credentials.fingerprints(), "client_cas": self._tls.client_authorities()}
+        return answer(loaded | await asyncio.to_thread(self._compare_with_files))
 
-    def _unapplied(self) -> tuple[list[str], list[str]]:
-        """The settings whose changes take effect on SIGHUP, and those that take a restart. This reads their files."""
-        restart = needs_restart(self._config, self._tls)
+    def _compare_with_files(self) -> dict[str, object]:
+        restart, edits = needs_restart(self._config, self._tls), config_edits(self._config)
         changed = [*self._credentials.changed_files(), *self._tls.changed_files()]
-        return [setting for setting in changed if setting not in restart], restart
+        return {
+            "needs_reload": [setting for setting in changed if setting not in restart],
+            "needs_restart": restart,
+            "edited_settings": list(edits.settings),
+            "config_error": edits.error,
+            "missing_files": missing_files(self._config),
+        }

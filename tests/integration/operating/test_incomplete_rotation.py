@@ -13,18 +13,20 @@ from outlast.cluster.doctor.findings import Report
 from outlast.cluster.http_client import Caller
 from outlast.cluster.local.cluster import LocalCluster
 from outlast.coordinator.__main__ import _reload
-from outlast.coordinator.config import ParticipantFiles
+from outlast.coordinator.config import NodeConfig, ParticipantFiles
+from outlast.coordinator.pending_restart import ConfigEdits, config_edits
 from outlast.coordinator.reading.file_changes import changed, digests
 from tests.support.callers import make_callers, token_of
 from tests.support.certificates import TOKEN, Pki
 from tests.support.logs import Replicas
-from tests.support.nodes import configs, running
+from tests.support.nodes import configs, free_ports, running
 from tests.support.waiting import eventually
 from tests.support.world import UNHURRIED
 
 NEW = "another-token-of-sixteen"
 SECRET = "0123456789abcdef"
 CODES = {"tokens_differ", "participant_tokens_differ", "callers_differ", "reload_needed", "restart_needed"}
+CODES |= {"config_invalid", "files_missing", "client_cas_differ"}
 
 
 def write(path, *lines):
@@ -176,7 +178,56 @@ async def test_a_removed_ca_needs_a_restart(site, caplog):
 async def test_files_may_be_deleted_after_startup(site):
     for name in ("token", "secret", "shared", "callers.toml", "ca.pem"):
         (site.folder / "n2" / name).unlink()
-    assert await site.found() == []
+    (finding,) = await site.findings()
+    assert (finding.where, finding.code, finding.severity) == ("node n2", "files_missing", "info")
+    assert finding.what.count(str(site.folder / "n2")) == 5
+
+
+async def test_a_node_without_client_ca(tmp_path):
+    site, replicas = Site(tmp_path), Replicas(nodes=("n1", "n2"))
+    one, two = map(site.config, configs(("n1", "n2", "n3"))[:2])
+    one = replace(one, tls=replace(one.tls, client_ca=site.pki.ca))
+    async with running(one, replicas.logs["n1"], ready=False), running(two, replicas.logs["n2"], ready=False):
+        (finding,) = await examine(one.me.url, TOKEN, site.pki.ca)
+    assert finding.code == "client_cas_differ"
+    assert re.search("n1 has [0-9a-f]{8}; n2 has none", finding.what)
+
+
+@pytest.fixture
+def node_toml(tmp_path):
+    api, raft = free_ports(2)
+    write(tmp_path / "secret", SECRET)
+    rows = f'[[nodes]]\nid = "n1"\napi = "127.0.0.1:{api}"\nraft = "127.0.0.1:{raft}"\n'
+    write(tmp_path / "node.toml", 'cluster = "test"', 'data = "data"', 'secret_file = "secret"', rows)
+    return tmp_path / "node.toml"
+
+
+@pytest.mark.parametrize(
+    ("added", "code", "said"),
+    [
+        ("[limits]\nmax_branches = 4", "restart_needed", "limits.max_branches"),
+        ("[limits]\nmax_brnches = 4", "config_invalid", "has no setting 'max_brnches'"),
+        ("[limits", "config_invalid", "is not TOML"),
+    ],
+)
+async def test_an_edited_configuration(node_toml, caplog, added, code, said):
+    config, original = NodeConfig.load(node_toml, "n1"), node_toml.read_text()
+    async with running(config) as node:
+        write(node_toml, original, added)
+        (finding,) = await examine(node.url, None, None)
+        assert (finding.code, said in finding.what) == (code, True)
+        _reload(node.node._tls, node.node.credentials)
+        assert said in caplog.text
+        write(node_toml, "# A comment changes nothing.", original)
+        assert await examine(node.url, None, None) == []
+
+
+async def test_checking_an_edit_does_not_read_a_pipe(node_toml):
+    config = NodeConfig.load(node_toml, "n1")
+    os.mkfifo(node_toml.parent / "pipe", 0o600)
+    write(node_toml, 'token_file = "pipe"', node_toml.read_text())
+    async with asyncio.timeout(30):
+        assert await asyncio.to_thread(config_edits, config) == ConfigEdits(settings=("token_file",))
 
 
 async def test_a_pipe_is_not_read_again(tmp_path):

@@ -5,6 +5,7 @@ import contextlib
 import functools
 import gc
 import logging
+import re
 import resource
 import socket
 import ssl
@@ -575,6 +576,30 @@ async def test_a_certificate_error_is_reported_briefly(pki: Pki, what: str) -> N
     if what == "an issuer":
         why = "unable to get local issuer certificate; specify the file of the CA that issued it"
     assert str(caught.value) == f"GET /v1/cluster: {url}: its certificate was rejected: {why}; nothing was done"
+
+
+@pytest.mark.parametrize("is_expired", [True, False])
+async def test_a_rejected_client_certificate_is_named(pki, stranger, caplog, is_expired):
+    (config,) = pki.cluster()
+    config = replace(config, tls=replace(config.tls, client_ca=pki.ca))
+    pair = pki.client("old", now=long_ago(), days=10) if is_expired else stranger.client("ann")
+    async with (
+        running(config) as node,
+        Client([node.url], ca=pki.ca, certificate=pair.certificate, key=pair.key, patience_s=0.2) as client,
+    ):
+        assert (f"{pair.certificate} expired on" in caplog.text) == is_expired
+
+        async def error():
+            with pytest.raises(Unavailable) as caught:
+                await client.cluster()
+            return str(caught.value)
+
+        async with asyncio.timeout(30):
+            while f"client certificate {pair.certificate}" not in (text := await error()):
+                assert "within" in text or "timed out" in text  # a slow machine may not finish the handshake in time
+        assert ("expired on" in text) == is_expired
+        why = "certificate has expired" if is_expired else "certificate"
+        await eventually(lambda: re.search(rf"CERTIFICATE_VERIFY_FAILED \(.*{why}", caplog.text))
 
 
 async def test_the_client_verifies_a_node_and_may_show_a_certificate(pki: Pki) -> None:
