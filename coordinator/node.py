@@ -24,6 +24,7 @@ from .ledger.ledger import Ledger
 from .restore.changed_database import DatabaseChanges
 from .restore.inquiry import Inquiry
 from .restore.reused_name import NameCheck
+from .telemetry.alarms import AlarmCounter
 from .telemetry.process_metrics import CertificateExpiry
 from .tls import Tls
 
@@ -61,6 +62,7 @@ class Node:
         self.log = log
         self._metrics = Metrics(config.cluster)
         self._metrics.registry.register(CertificateExpiry(tls.expiry))
+        self._alarms = AlarmCounter(self._metrics.alarms)
         self._certificates = CertificateWatch(tls, log)
         self._metrics.reload_failed.set_function(lambda: credentials.reload_failed)
         self.driver = self._driver_type(
@@ -117,19 +119,14 @@ class Node:
         with listening_at(host, port):
             await self._server.start(host, port)
         await self.driver.start()
+        logging.getLogger(__package__).addHandler(self._alarms)
         self.inquiry.start()
         self._certificates.start()
         _log.info("node %s of cluster %s listens on %s", self.config.node, self.config.cluster, self.config.me.url)
 
     async def abandon(self) -> None:
         """Release everything after `start` has failed. No client has been promised anything yet."""
-        await self._server.stop()
-        await self.api.close()
-        await self._certificates.stop()
-        await self.name_check.stop()
-        await self._databases.stop()
-        await self.inquiry.stop()
-        await self.driver.stop()
+        await self._shut_down()
 
     async def stop(self) -> None:
         """Transfer leadership, answer waiting clients and shut down. Nothing is lost, because all state is logged."""
@@ -139,6 +136,9 @@ class Node:
         except TimeoutError:
             _log.warning("leadership transfer timed out; the other nodes will elect a leader")
         # Wait for requests in progress. They are answered when the new leader's decisions reach this node's ledger.
+        await self._shut_down()
+
+    async def _shut_down(self) -> None:
         await self._server.stop()
         await self.api.close()
         await self._certificates.stop()
@@ -146,3 +146,4 @@ class Node:
         await self._databases.stop()
         await self.inquiry.stop()
         await self.driver.stop()
+        logging.getLogger(__package__).removeHandler(self._alarms)

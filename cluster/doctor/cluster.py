@@ -32,6 +32,8 @@ from .prepared import GidStatus, TransactionStatus
 from .sagas import LATELY_S, SAGA, judge_refused
 from .sagas import judge as judge_saga
 
+NOTHING_IN_FLIGHT: Final = "nothing is in flight"
+
 _PATIENCE_S: Final = 5.0
 _PAGE: Final = 500
 _PAGES_MAX: Final = 20
@@ -255,7 +257,7 @@ def judge(facts: ClusterFacts, report: Report, *, limit_s: float) -> None:
     if not report.seen:
         # The nodes may be healthy, and merely unreachable from here.
         why = "; ".join(f"{node.url}: {node.trouble}" for node in facts.nodes)
-        report.unseen.append(Unseen(where="cluster", why=f"no node answers: {why}"))
+        report.unseen.append(Unseen(where="cluster", why=f"no node answers: {why}. If the nodes are down, start them"))
         return
     if facts.participants is None or facts.unfinished is None or facts.heuristics is None:
         report.unseen.append(Unseen(where="transactions and participants", why=facts.trouble or "no leader"))
@@ -530,7 +532,7 @@ def restart(facts: ClusterFacts) -> Restart:
             return Restart(helps=True, why=why)
         return Restart(helps=False, why=f"the leader is running, but listing its transactions failed: {facts.trouble}")
     if not facts.unfinished:
-        return Restart(helps=False, why="nothing is in flight")
+        return Restart(helps=False, why=NOTHING_IN_FLIGHT)
     decided = [txn for txn in facts.unfinished if txn["decision"] is not None]
     awaited_now = [each for txn in facts.unfinished for each in txn.get("waiting_for") or ()]
     waits = [each for each in awaited_now if each["participant"] is not None]

@@ -18,7 +18,7 @@ def _heuristic(txn: Mapping[str, Any]) -> Finding:
     gid = txn["gid"]
     if txn["heuristic"] == "contradicted":
         rows = [row for row in txn["branches"] if "heuristic" in row and "resolved" not in row]
-        names = ", ".join(f"{row['branch']} is {row['heuristic']}" for row in rows)
+        names = ", ".join(f"the branch {row['branch']} is {row['heuristic']}" for row in rows)
         branch = rows[0]["branch"] if rows else "NAME"
         if any(row["heuristic"] == "unknown" for row in rows):
             names += (

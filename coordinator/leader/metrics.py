@@ -36,6 +36,7 @@ class Metrics:
         )
         for code in ("unauthorized", "forbidden", "not_permitted"):  # start at zero, or the first increase is missed
             self.access_denied.labels(code)
+        self.alarms = counter("outlast_alarms", "Log lines of this node that contain ALARM")
         self.reload_failed = gauge(
             "outlast_credentials_reload_failed",
             "1 if the latest SIGHUP found an invalid certificate, token or callers file",

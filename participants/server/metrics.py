@@ -3,21 +3,17 @@
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Metric, generate_latest
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from outlast.coordinator.protocol.messages import Acked, Answer, Done, Pending, Refused, Started
+from outlast.coordinator.telemetry.alarms import AlarmCounter, Alarms
 from outlast.coordinator.telemetry.process_metrics import describe_process
 
 from ..events.relay import Relay
-
-_ALARM: Final = "ALARM:"
-
-_ALARM_TEXT_LIMIT: Final = 500
-"""Characters of an alarm that `GET /healthz` shows."""
 
 _STEP_ANSWERS: Final[Mapping[type[Answer], str]] = {
     Done: "done",
@@ -26,14 +22,6 @@ _STEP_ANSWERS: Final[Mapping[type[Answer], str]] = {
     Acked: "undone",
     Pending: "pending",
 }
-
-
-class Alarms(NamedTuple):
-    """The alarms since the server started. last_at: a Unix timestamp."""
-
-    total: int
-    last_at: float
-    last: str
 
 
 class Metrics:
@@ -74,7 +62,7 @@ class Metrics:
         self._alarms = Counter(
             "outlast_participant_alarms", "Log lines of this process that contain ALARM", registry=self.registry
         )
-        self._alarm_counter = _AlarmCounter(self._alarms)
+        self._alarm_counter = AlarmCounter(self._alarms)
 
     @property
     def alarms(self) -> Alarms | None:
@@ -124,35 +112,3 @@ class EventMetrics(Collector):
                 events.add_metric([value], count.events)
                 oldest_s.add_metric([value], max(0.0, now - count.oldest))
             yield from (events, oldest_s)
-
-
-class _AlarmCounter(logging.Handler):
-    """Counts alarms by watching the log, because they are raised in many places and every one is logged.
-
-    If logging is not configured, Python prints warnings and errors only as long as no handler has seen them. So this
-    handler passes such records on to Python's last-resort handler.
-    """
-
-    def __init__(self, alarms: Counter) -> None:
-        super().__init__(logging.WARNING)
-        self._alarms = alarms
-        self.seen: Alarms | None = None
-
-    def emit(self, record: logging.LogRecord) -> None:
-        """Counts the record if it is an alarm."""
-        if _ALARM in (message := record.getMessage()):
-            self._alarms.inc()
-            text = "".join(each if each.isprintable() else " " for each in message[:_ALARM_TEXT_LIMIT])
-            self.seen = Alarms(1 + (self.seen.total if self.seen else 0), record.created, text)
-        printer = logging.lastResort
-        if printer is not None and record.levelno >= printer.level and self._is_last(record.name):
-            printer.handle(record)
-
-    def _is_last(self, name: str) -> bool:
-        """Whether the logger `name` reaches only alarm counters, and this one is the last of them."""
-        logger: logging.Logger | None = logging.getLogger(name)
-        reached: list[logging.Handler] = []
-        while logger is not None:
-            reached += logger.handlers
-            logger = logger.parent if logger.propagate else None
-        return reached[-1:] == [self] and all(isinstance(each, _AlarmCounter) for each in reached)

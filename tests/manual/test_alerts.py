@@ -1,12 +1,14 @@
 """Uses promtool to check that every alert fires exactly when it should, and that known-bad rules are caught."""
 
 import re
+import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
 
 from tests.support.alerts import RULES, Case, Shown, at, rules, wrong
+from tests.support.programs import required
 
 pytestmark = pytest.mark.tools
 
@@ -33,6 +35,11 @@ def node(name: str, shown: Mapping[str, Shown], *, cluster: str = "shop", ends_m
     return at(name, "nodes", {f'outlast_cluster_info{{cluster="{cluster}"}}': until(ends_min, 1), **shown})
 
 
+def relabelled(name: str, cluster: str) -> dict[str, Shown]:
+    """A node whose target has the label cluster="eu", without honor_labels."""
+    return at(name, "nodes", {f'outlast_cluster_info{{cluster="eu",exported_cluster="{cluster}"}}': always(1)})
+
+
 def server(shown: Mapping[str, Shown]) -> dict[str, Shown]:
     """The server of a participant."""
     return at("p1", "participants", shown)
@@ -56,6 +63,7 @@ CONTRADICTED, MIXED, HAZARD, INCOMPLETE = (
 )
 EXPIRY, DAY_S = 'outlast_certificate_expiry_timestamp_seconds{setting="tls.ca"}', 86_400
 N1, RELOAD_FAILED = {"instance": "n1", "job": "nodes"}, "outlast_credentials_reload_failed"
+BUILD, NODE_ALARMS = 'outlast_build_info{version="1"}', "outlast_alarms_total"
 CLOCK = 'outlast_clock_ahead_seconds{node="n2"}'
 LEADER, READY, OLDEST_S = "outlast_leader", "outlast_ready", "outlast_transaction_oldest_seconds"
 
@@ -146,6 +154,26 @@ CASES = [
         "another node has taken over",
         node("n1", {LEADER: until(5, 1)}, ends_min=5) | node("n2", {LEADER: since(5, 1)}),
     ),
+    case("NoLeader", "the next leader is not scraped yet", node("n2", {LEADER: always(0), READY: always(1)})),
+    case(
+        "NoLeader",
+        "only a node of another cluster is ready",
+        node("n1", {LEADER: always(0), READY: always(0)})
+        | node("m1", {LEADER: always(1), READY: always(1)}, cluster="bank"),
+        SHOP,
+    ),
+    case("LeaderNotScraped", "for minutes", node("n2", {LEADER: since(10, 0, 1), READY: always(1)}), SHOP),
+    case("LeaderNotScraped", "for one scrape", node("n2", {LEADER: since(14, 0, 1), READY: always(1)})),
+    case("LeaderNotScraped", "there is no leader", node("n2", {LEADER: always(0), READY: always(0)})),
+    case("ProcessDown", "for minutes", server({"up": since(10, 0, 1), BUILD: until(10, 1)}), P1),
+    case("ProcessDown", "it is restarting", server({"up": since(14, 0, 1), BUILD: until(14, 1)})),
+    case("ProcessDown", "another program", server({"up": always(0)})),
+    case("ClustersShareLabel", "two", relabelled("n1", "shop") | relabelled("m1", "bank"), {"cluster": "eu"}),
+    case("ClustersShareLabel", "one", relabelled("n1", "shop") | relabelled("n2", "shop")),
+    case("ClustersShareLabel", "own names", node("n1", {}) | node("m1", {}, cluster="bank")),
+    case("NodeAlarm", "while it is scraped", node("n1", {NODE_ALARMS: since(10, 1)}), N1),
+    case("NodeAlarm", "before the first scrape", node("n1", {NODE_ALARMS: since(10, 1, None)}), N1),
+    case("NodeAlarm", "long ago", node("n1", {NODE_ALARMS: since(2, 1)})),
     case("NodeNotReady", "for minutes", node("n1", {READY: since(10, 0, 1)}), {"instance": "n1", "job": "nodes"}),
     case("NodeNotReady", "just started", node("n1", {READY: lambda now: 1 if now > 10.5 else 0}), at_min=11),
     case("LedgerFull", "nearly", node("n1", {"outlast_retained_ratio": always(0.81)}), SHOP),
@@ -177,6 +205,16 @@ def told(*, fires: bool) -> set[str]:
 def test_every_alert_fires_when_it_should_and_only_then(tmp_path: Path, scrape_s: int) -> None:
     """60 s is what Prometheus does unless it is told otherwise."""
     assert wrong(CASES, tmp_path, scrape_s=scrape_s) == set()
+
+
+def test_prometheus_accepts_the_configuration_in_the_manual(tmp_path: Path) -> None:
+    (text,) = re.findall(r"```yaml\n(.*?)```", (RULES.parent / "MONITORING.md").read_text(), re.DOTALL)
+    files = {"prometheus.yml": text, "alerts.yml": RULES.read_text(), "ca.pem": "", "caller-prometheus.token": ""}
+    for name, content in files.items():
+        (tmp_path / name).write_text(content)
+    command = [required("promtool", package="prometheus"), "check", "config", "prometheus.yml"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=110, check=False)
+    assert f"{len(ALERTS)} rules found" in done.stdout, done.stdout + done.stderr
 
 
 def test_every_alert_has_a_case_where_it_fires_and_one_where_it_is_silent() -> None:
@@ -231,6 +269,8 @@ def test_rules_that_always_fire_are_caught(tmp_path: Path) -> None:
                 "every node of one cluster is down, and another leads",
                 "in one of two clusters",
                 "no node was ever there",
+                "the next leader is not scraped yet",
+                "only a node of another cluster is ready",
             },
         ),
         (

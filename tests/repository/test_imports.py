@@ -49,7 +49,7 @@ VOCABULARY = frozenset(
         *("coordinator.protocol.causes", "coordinator.serving.long_lived"),
         *("coordinator.reading.addresses", "coordinator.reading.files", "coordinator.reading.pem"),
         *("coordinator.reading.names", "coordinator.reading.references", "coordinator.reading.round_trip"),
-        "coordinator.reading.renamed_fields",
+        *("coordinator.reading.renamed_fields", "coordinator.telemetry.alarms"),
         *("coordinator.telemetry.log_filter", "coordinator.serving.browsers", "coordinator.serving.client_connections"),
         *("coordinator.serving.answers", "coordinator.serving.http_server", "coordinator.serving.request_heads"),
         *("coordinator.telemetry.printing", "coordinator.serving.tls", "coordinator.serving.large_work"),

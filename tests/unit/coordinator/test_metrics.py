@@ -12,6 +12,7 @@ import apsw
 import pytest
 
 from outlast.coordinator.config import ParticipantFiles
+from outlast.coordinator.telemetry.alarms import AlarmCounter
 from outlast.participants.null import NullManager
 from outlast.participants.operations import Operations
 from outlast.participants.server import Participant, start
@@ -182,7 +183,7 @@ async def test_sweeps_and_alarms_are_counted(swept: Participant, monkeypatch: py
     # Other tests of this process may have left participants that were never stopped.
     logger = logging.getLogger("outlast.participants")
     own = logger.handlers[-1]
-    assert "metrics" in type(own).__module__
+    assert isinstance(own, AlarmCounter)
     await swept.stop()
     assert own not in logger.handlers
 
@@ -249,7 +250,7 @@ def complaints(expression: str, texts: list[str]) -> list[str]:
         joined = "group_left (cluster) outlast_cluster_info" in expression
         wanted += [
             ("outlast_cluster_info" if joined and label == "cluster" else name, f'{label}="')
-            for label in by.split(", ")
+            for label in by.replace("exported_", "").split(", ")  # Prometheus adds this prefix if a label is taken
         ]
     return [
         f"nobody shows {name} with {label!r}"

@@ -131,11 +131,13 @@ async def test_a_participant_that_registers_with_another_database_raises_an_alar
         assert await commits(node, "a")
         assert "ALARM" not in caplog.text
         assert "database_changed" not in await diagnosis(node)
+        assert b"outlast_alarms_total 0.0" in (await node.call("GET", "/metrics")).raw
 
         manager.database_identity = "shop_staging"
         await node.register("a", url)
         await committing_until(node, lambda: "now uses the database 'shop_staging' instead of 'shop'" in caplog.text)
         assert "database_changed" in await diagnosis(node)
+        await eventually(lambda: b"outlast_alarms_total 1.0" in b"".join(node.node._metrics.render()))
 
         await node.call("DELETE", "/v1/participants/a")
         manager.database_identity = "another_shop"
