@@ -6,7 +6,7 @@ import pytest
 
 from outlast.cluster.cli import parser
 from outlast.cluster.commands.nodes import participant_access
-from outlast.cluster.doctor import cluster, mariadb, participants, postgres, sagas
+from outlast.cluster.doctor import cluster, expiry, mariadb, participants, postgres, sagas
 from outlast.cluster.doctor.findings import Finding, Report, Severity, Status, Unseen
 from outlast.cluster.doctor.mariadb import MariaDbFacts, Transaction
 from outlast.cluster.doctor.participants import ParticipantFacts
@@ -366,6 +366,19 @@ def test_heuristics_are_critical_until_resolved_and_warned_of_until_acknowledged
     assert "against the decision" in report.findings[1].what
     assert f"outlast tx acknowledge {GID}" in report.findings[1].todo
     assert report.findings[1].since == 605.0
+
+
+def test_a_hazard_that_waits_for_its_participant_is_also_reported_as_stuck():
+    txn = {**TXN, "state": "aborting", "decision": "abort", "heuristic": "hazard", "waiting_for": []}
+    report = judged(facts_of(says("n1"), unfinished=[txn], heuristics=[txn]))
+    assert codes(report) == ["transaction_stuck", "heuristic_hazard"]
+
+
+def test_the_remedy_for_an_expiring_ca_is_a_rotation():
+    names = ["the certificate in tls.ca", "the certificate in tls.certificate"]
+    ca, certificate = expiry.judge([expiry.Expiry("node n1", name, 1.0) for name in names], 0.0)
+    assert ca.todo.startswith("replace the CA")
+    assert certificate.todo.startswith("replace the certificate")
 
 
 def test_sagas_that_a_restore_has_found_are_one_finding():

@@ -17,6 +17,9 @@ async def test_a_changed_registration_reports_the_previous_url(
         f"stock was previously registered at {scripted.url}, where a server still responds" in capsys.readouterr().err
     )
     assert [heard.path for heard in scripted.heard] == ["/healthz"]
+    before_tls_was_removed = scripted.url.replace("http:", "https:")
+    await tell_of_move("stock", before_tls_was_removed)
+    assert capsys.readouterr().err == f"stock was previously registered at {before_tls_was_removed}\n"
     with closed("127.0.0.1") as port:
         await tell_of_move("stock", f"http://127.0.0.1:{port}")
     assert capsys.readouterr().err == f"stock was previously registered at http://127.0.0.1:{port}\n"
