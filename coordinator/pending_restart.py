@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from .config import ConfigError, NodeConfig, read_toml
+from .credentials import Credentials
 from .reading.files import Unusable, path_of, tokens_in
 from .tls import Tls
 
-_READ_WITH_CONFIG: Final = ("secret_file", "token_file", "participant_token_file")
+_MAY_BE_PIPES: Final = ("secret_file", "token_file", "participant_token_file", "callers_file")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,7 +36,9 @@ def config_edits(config: NodeConfig) -> ConfigEdits:
         loaded, current = _flattened(source.values), _flattened(plain)
         edited = sorted(name for name in loaded.keys() | current.keys() if loaded.get(name) != current.get(name))
         if edited and not _names_special_file(plain, source.path.parent):
-            NodeConfig.of(plain, base=source.path.parent, node=source.node)
+            current_config = NodeConfig.of(plain, base=source.path.parent, node=source.node)
+            Tls.load(current_config)
+            Credentials(current_config)
     except (ConfigError, Unusable) as error:
         return ConfigEdits(error=str(error))
     return ConfigEdits(settings=tuple(edited))
@@ -50,7 +53,7 @@ def _flattened(values: Mapping[str, Any]) -> dict[str, Any]:
 
 def _names_special_file(plain: Mapping[str, Any], base: Path) -> bool:
     """Whether loading the settings would read a pipe or a terminal, which could block forever."""
-    paths = [path_of(text, base) for name in _READ_WITH_CONFIG if isinstance(text := plain.get(name), str)]
+    paths = [path_of(text, base) for name in _MAY_BE_PIPES if isinstance(text := plain.get(name), str)]
     return any(os.path.exists(path) and not os.path.isfile(path) and not os.path.isdir(path) for path in paths)
 
 

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from outlast.coordinator.ledger.backup_file import CopyBroken, CopyHeader, CopyReader
-from outlast.coordinator.restore.reconcile import EXCLUDED
 from outlast.participants.cli.argument_types import a_path
 
 from ..atomic_files import place
@@ -171,6 +170,9 @@ def _show(arguments: argparse.Namespace, file: Path, header: CopyHeader, size: i
 # ------------------------------------------------------------------------------------------------ restore
 
 
+_QUIET_S: Final = 5.0
+"""How long a reconciliation may take before the command names the participants that it is waiting for."""
+
 _LOST_KEYS: Final = (
     "idempotency keys that were first used after the backup are lost. If a client retries a request with such a key, "
     "the transaction runs again (`outlast help BACKUP`)"
@@ -178,10 +180,10 @@ _LOST_KEYS: Final = (
 
 
 _ONE_SIDED: Final = (
-    "warning: transactions may now abort although {name} has already done its part, and Outlast may not undo that "
+    "warning: transactions may now abort although {name} has done its part, or commit although {name} has undone its "
     "part. Some transactions may be known only to {name}, so audit your data for the whole time since the backup. When "
     "the reconciliation has ended, start with the transactions that this command lists: "
-    f"outlast tx list --limit 1000 --text '{EXCLUDED}'"
+    "outlast tx list --limit 1000 --heuristic"
 )
 
 
@@ -237,7 +239,11 @@ async def _restore(arguments: argparse.Namespace, caller: Caller, header: CopyHe
         flush=True,
     )
     complain(_LOST_KEYS, OK)
-    found = await await_reconciliation(caller, arguments.wait)
+    found = await await_reconciliation(caller, min(arguments.wait, _QUIET_S))
+    if found["open"] and arguments.wait > _QUIET_S:
+        if found["waiting_for"]:
+            complain(f"waiting for {', '.join(found['waiting_for'])} ...", OK)
+        found = await await_reconciliation(caller, arguments.wait - _QUIET_S)
     _show_status(arguments, found)
     return OK if not found["open"] else _still_open(found)
 

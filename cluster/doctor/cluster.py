@@ -216,7 +216,7 @@ async def look_up(caller: Caller, facts: ClusterFacts, gids: Iterable[str]) -> d
                     answer = await caller.once("GET", f"{node.url}/v1/transactions/{quote(gid)}", within_s=_PATIENCE_S)
                 except Unreachable:
                     continue  # try the next node; if none responds, the gid is omitted
-                status = _status(answer)
+                status = _status(answer, is_reconciling=bool(node.says.get("reconciling")))
                 if status is not None:
                     known[gid] = status
                     return
@@ -234,7 +234,7 @@ async def look_up(caller: Caller, facts: ClusterFacts, gids: Iterable[str]) -> d
     return known
 
 
-def _status(answer: ApiResponse) -> TransactionStatus | None:
+def _status(answer: ApiResponse, *, is_reconciling: bool) -> TransactionStatus | None:
     if answer.status == 200:
         if not fits(answer.body, TRANSACTION):
             return None
@@ -242,6 +242,8 @@ def _status(answer: ApiResponse) -> TransactionStatus | None:
         resolved = {row["branch"]: row["resolved"]["outcome"] for row in txn["branches"] if "resolved" in row}
         kind = GidStatus.IN_FLIGHT if txn["decision"] is None else GidStatus.DECIDED
         return TransactionStatus(kind=kind, decision=txn["decision"], resolved=resolved)
+    if answer.code in ("not_known_yet", "awaiting_copy") and is_reconciling:
+        return TransactionStatus(kind=GidStatus.RECONCILING)
     return {404: TransactionStatus(kind=GidStatus.UNKNOWN), 410: TransactionStatus(kind=GidStatus.FORGOTTEN)}.get(
         answer.status
     )
@@ -435,6 +437,17 @@ def _levels(said: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
                 f"the node supports log level {understands}, but the cluster runs at level {level}",
                 "install the version that the other nodes run (`outlast help OPERATIONS`)",
             )
+    holding = sorted(name for name, understands in levels.items() if understands == level)
+    if holding and max(levels.values()) > level:
+        yield finding(
+            "cluster",
+            Severity.INFO,
+            "upgrade_unfinished",
+            f"the cluster stays at log level {level} because of {', '.join(holding)}, although other nodes support "
+            f"level {max(levels.values())}",
+            "to finish the upgrade, install the new version on those nodes, or remove their highest_level setting. "
+            "After that, you cannot downgrade (`outlast help OPERATIONS`)",
+        )
 
 
 def _participants(facts: ClusterFacts, limit_s: float) -> Iterable[Finding]:

@@ -121,8 +121,8 @@ def _next_start(where: str, loaded: Mapping[str, Any]) -> Iterable[Finding]:
             where,
             Severity.WARNING,
             "config_invalid",
-            f"the node could not restart, because its configuration file has become invalid: {error}",
-            "correct the file before you restart the node",
+            f"the configuration file was edited, and the node could not restart now: {error}",
+            "correct that error before you restart the node",
         )
     if edited := loaded.get("edited_settings"):
         yield finding(

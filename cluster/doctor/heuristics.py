@@ -79,24 +79,24 @@ def _incomplete(sagas: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
     )
 
 
-def _hazards(aborts: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
-    if not aborts:
+def _hazards(transactions: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
+    if not transactions:
         return
     yield Finding(
         severity=Severity.CRITICAL,
         code="heuristic_hazard",
-        where=_where(aborts),
+        where=_where(transactions),
         what=(
-            "the data may be inconsistent: a restore aborted the transaction without hearing from an excluded "
-            "participant, which may have done its part anyway"
+            "the data may be inconsistent: a restore aborted or resumed the transaction without hearing from an "
+            "excluded participant, which may have done or undone its part"
         ),
         todo=(
             "list these transactions with outlast tx list --heuristic. Check and correct the data of each one, and "
-            f"then run outlast tx acknowledge {aborts[0]['gid']}. Other transactions may be known only to the excluded "
+            "then pass their gids to outlast tx acknowledge. Other transactions may be known only to the excluded "
             "participant, so also audit your data for the whole time since the backup"
         ),
-        since=_first_decision(aborts),
-        about=tuple(txn["gid"] for txn in aborts),
+        since=_first_decision(transactions),
+        about=tuple(txn["gid"] for txn in transactions),
     )
 
 

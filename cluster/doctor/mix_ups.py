@@ -45,6 +45,7 @@ def higher_epoch(facts: ParticipantFacts, epoch: int | None) -> Iterator[Finding
             ),
             todo=(
                 "find the other cluster, and keep it away from this participant and its database; then raise this "
-                "cluster's epoch, or rename this cluster if it is the new one (`outlast help ERRORS`)"
+                f"cluster's epoch by a restore with --above-epoch {facts.epoch}, or rename this cluster if it is the "
+                "new one (`outlast help ERRORS`)"
             ),
         )

@@ -26,6 +26,7 @@ class GidStatus(Enum):
     UNKNOWN = "unknown"
     FORGOTTEN = "forgotten"
     FOREIGN = "foreign"
+    RECONCILING = "reconciling"
     NOT_SEEN = "not seen"
 
 
@@ -153,6 +154,8 @@ def _says(branch: PreparedBranch, status: TransactionStatus) -> str:
             return f"the cluster does not know the transaction, so the branch must be {ended}"
         case GidStatus.FORGOTTEN:
             return "the transaction has expired from the cluster or was lost in a restore, so its outcome is unknown"
+        case GidStatus.RECONCILING:
+            return "the cluster does not know its outcome yet, because a restore is unfinished"
         case _:
             return "the cluster could not be queried"
 
@@ -204,5 +207,7 @@ def _todo(branch: PreparedBranch, status: TransactionStatus) -> str:
                 if endings
                 else ', as described under "Forgotten branches" in `outlast help TROUBLESHOOTING`'
             )
+        case GidStatus.RECONCILING:
+            return "see what the restore is waiting for: outlast restore --status; do not end the branch manually"
         case _:
             return "first make the cluster reachable; do not end the branch manually before you know its outcome"

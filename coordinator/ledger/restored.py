@@ -28,7 +28,7 @@ from ..protocol.entries import (
 from ..protocol.messages import Gid
 from ..protocol.record import replace as with_changes
 from ..protocol.registry import PROTOCOLS, SAGA, decided_unseen
-from ..protocol.transaction import Decision, Transaction, VoteKind
+from ..protocol.transaction import Transaction, VoteKind
 from ..reading.json_text import Malformed
 from ..reading.names import DELIVERED
 from .backup_file import NO_DIGEST, chained
@@ -277,8 +277,7 @@ def _find(ledger: "Ledger", header: Header, entry: Reconciled, gid: Gid) -> Appl
 
 
 def _store(ledger: "Ledger", entry: Reconciled, number: int, txn: Transaction) -> Applied:
-    # A saga that still waits for its pivot is not aborted yet, and the pivot's real outcome will decide it.
-    if entry.hazard and txn.decision is Decision.ABORT:
+    if entry.hazard:
         txn = with_changes(txn, hazard=True)
     ledger.store(number, txn)
     return Applied(entry=entry, verdict=Verdict.APPLIED, txn=txn)

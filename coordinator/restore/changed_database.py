@@ -1,7 +1,7 @@
 """Raises an alarm if a participant starts to use another database, for example because it has the wrong DSN.
 
-The change may be intended, as after a major upgrade, so nothing is refused. This is soft state: a change that coincides
-with a change of leader goes unnoticed.
+The change may be intended, as after a major upgrade, so nothing is refused. This is soft state: a change goes unnoticed
+if the current leader has not used the participant before it.
 """
 
 import asyncio

@@ -285,12 +285,18 @@ class Inquiry:
                     "%s has a branch at %s that was enlisted after the backup was taken", entry.gid, entry.participant
                 )
                 continue
+            if entry.goes_on and entry.hazard:
+                _log.warning(
+                    "%s continues, but an excluded participant may have compensated one of its steps", entry.gid
+                )
+                continue
             if entry.goes_on:
                 _log.info("%s continues: its participants have reported their records", entry.gid)
                 continue
             what = {Decision.COMMIT: "committed", Decision.ABORT: "aborted", None: "forgotten"}[entry.decision]
             self._settled[what] += 1
-            level = logging.WARNING if entry.decision is None or EXCLUDED in (entry.reason or "") else logging.INFO
+            is_doubtful = entry.decision is None or entry.hazard or EXCLUDED in (entry.reason or "")
+            level = logging.WARNING if is_doubtful else logging.INFO
             _log.log(level, "%s is %s: %s", entry.gid, what, entry.reason or "all of its branches are prepared")
         if errors:
             raise errors[0]

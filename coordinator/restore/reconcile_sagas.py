@@ -60,10 +60,24 @@ def decide_saga(
     )
     if hazard:
         decision, reason = Decision.ABORT, f"not known to be done everywhere, because {EXCLUDED}"
+    elif txn.decision is None and decision is not Decision.ABORT:
+        hazard = _may_have_been_cancelled(txn, steps, [name for name, answer in answers.items() if answer is None])
     votes = _votes(txn, steps, decision, ended=ended)
     if decision is None or txn.decision is not None:
-        return Reconciled(gid=txn.gid, votes=votes, goes_on=True)
+        return Reconciled(gid=txn.gid, votes=votes, goes_on=True, hazard=hazard)
     return Reconciled(gid=txn.gid, decision=decision, reason=reason, votes=votes, hazard=hazard)
+
+
+def _may_have_been_cancelled(txn: Transaction, steps: Mapping[str, RecordedStep], excluded: Collection[str]) -> bool:
+    """Whether an excluded participant may have compensated a step that the backup shows as done.
+
+    Compensations run in reverse order, so a step still stands if one of its successors does.
+    """
+    standing = _before(txn.branches, [name for name, step in steps.items() if step.state in _BEGUN])
+    return any(
+        branch.participant in excluded and branch.kind is _STEP and branch.name not in standing
+        for branch in txn.branches
+    )
 
 
 def _unheard(answers: Mapping[str, ParticipantRecords | None], without: AbstractSet[str]) -> tuple[str, ...]:

@@ -207,6 +207,7 @@ def node_toml(tmp_path):
     [
         ("[limits]\nmax_branches = 4", "restart_needed", "limits.max_branches"),
         ("[limits]\nmax_brnches = 4", "config_invalid", "has no setting 'max_brnches'"),
+        ('[participants]\nca = "absent.pem"', "config_invalid", "absent.pem cannot be read"),
         ("[limits", "config_invalid", "is not TOML"),
     ],
 )

@@ -323,6 +323,13 @@ def test_a_node_without_log_levels_is_behind_an_upgraded_cluster():
     assert (found.code, found.where) == ("node_behind", "node n2")
 
 
+def test_a_half_finished_upgrade_names_the_remaining_nodes():
+    nodes = [{"id": f"n{i}", "understands": 9 if i == 2 else 10} for i in (1, 2, 3)]
+    report = judged(facts_of(*(says(f"n{i}", level=9, nodes=nodes) for i in (1, 2, 3))))
+    assert (codes(report), report.status) == (["upgrade_unfinished"], Status.WELL)
+    assert "level 9 because of n2," in report.findings[0].what
+
+
 def test_an_unreachable_cluster_is_uninspected_and_has_no_findings():
     report = judged(facts_of(None, None))
     assert (report.findings, report.status) == ([], Status.NOT_SEEN)

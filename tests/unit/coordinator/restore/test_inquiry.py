@@ -9,6 +9,7 @@ from msgspec import structs
 from outlast import Refuse
 from outlast.cluster.doctor import cluster as doctor
 from outlast.cluster.doctor.findings import Report
+from outlast.cluster.doctor.prepared import GidStatus
 from outlast.cluster.http_client import Caller
 from outlast.cluster.replication.memory_log import MemoryLog
 from outlast.coordinator.ledger.ledger import Ledger
@@ -397,6 +398,9 @@ async def test_reconciliation_waits_for_a_participant_that_does_not_answer(world
         await eventually(lambda: inquiry.status()["waiting_for"] == ["a"] and inquiry.status()["prepared"] == 1)
         assert await life.outcome(gid) == "not_known_yet"
         assert (await world.states(gid))[gid] == "cp"
+        async with Caller([life.node.url]) as caller:
+            known = await doctor.look_up(caller, await doctor.look(caller), [gid])
+        assert known[gid].kind is GidStatus.RECONCILING
         if left_out:
             unknown = await life.node.call("PUT", "/v1/reconciliation", {"without": "z"})
             assert (unknown.status, unknown.code) == (404, "not_found")

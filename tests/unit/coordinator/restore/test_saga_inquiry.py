@@ -7,6 +7,7 @@ import sqlite3
 import pytest
 
 from outlast.cluster.cli import main
+from outlast.cluster.commands import backup
 from outlast.cluster.replication.clock import SystemClock
 from outlast.coordinator.leader.after_restore import AfterRestore
 from outlast.coordinator.leader.requests import NewTransaction
@@ -210,6 +211,7 @@ async def test_a_wait_that_was_not_over_goes_on(shops):
         await life.closed()
         txn, driver = life.txn(gid), life.node.node.driver
         assert (txn.decision, [branch.vote for branch in txn.branches]) == (None, [VoteKind.DONE, *[None] * 4])
+        assert txn.heuristic is None
         assert driver.after_restore.holds(txn) is False
         assert 0 < txn.branches[1].due_at - driver.now_ms <= HOUR_MS
         assert len(driver.performer.waits) == 1
@@ -237,6 +239,36 @@ async def test_nothing_is_sent_before_all_have_answered(shops):
         await eventually(lambda: life.txn(gid).decision is ABORT)
         assert "participants were excluded" in life.txn(gid).reason
         assert (life.txn(gid).heuristic, life.txn(gid).kept) == ("hazard", True)
+
+
+@pytest.mark.slow
+async def test_a_saga_that_only_an_excluded_participant_knows_to_be_cancelled_is_a_hazard(shops, capsys):
+    async with Shopping(shops) as life:
+        await life.lost(shops.gid, "-x")
+        await life.restore()
+        await life.node.register("b", life.servers[1].url, batch=True)
+        assert (await life.node.call("PUT", "/v1/reconciliation", {"without": "a"})).status == 200
+        await eventually(lambda: life.txn(shops.gid).heuristic == "hazard")
+        assert await asyncio.to_thread(main, ["tx", "show", shops.gid, "--url", life.node.url]) == 0
+        assert "only assumed" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+async def test_a_restore_soon_names_the_participant_that_it_waits_for(shops, capsys, monkeypatch):
+    monkeypatch.setattr(backup, "_QUIET_S", 0.0)
+    file = shops.folder / "backup.outlast"
+    file.write_bytes(shops.copy)
+    real = backup.await_reconciliation
+
+    async def once_it_waits(caller, _within_s):
+        await eventually(lambda: life.node.node.inquiry.status()["waiting_for"] == ["b"])
+        return await real(caller, 0.0)
+
+    monkeypatch.setattr(backup, "await_reconciliation", once_it_waits)
+    async with Shopping(shops) as life:
+        await life.node.register("a", life.servers[0].url, batch=True)
+        assert await asyncio.to_thread(main, ["restore", str(file), "--url", life.node.url]) == 3
+        assert "waiting for b ..." in capsys.readouterr().err
 
 
 @pytest.mark.slow

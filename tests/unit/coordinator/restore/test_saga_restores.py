@@ -11,11 +11,11 @@ from collections import Counter
 import pytest
 
 from outlast.coordinator.ledger.found_sagas import caught_up, found_saga
-from outlast.coordinator.protocol.entries import Begun, BranchPlan, Header, Reconciled
+from outlast.coordinator.protocol.entries import Begun, BranchPlan, BranchVote, Header, Progressed, Reconciled
 from outlast.coordinator.protocol.invariants import check, check_owed
 from outlast.coordinator.protocol.messages import Do, Done, Refused, Stamp, Undo
 from outlast.coordinator.protocol.saga import Saga, next_date
-from outlast.coordinator.protocol.transaction import NOTHING_HEARD, Decision, StepKind
+from outlast.coordinator.protocol.transaction import NOTHING_HEARD, Decision, StepKind, VoteKind
 from outlast.coordinator.restore.reconcile import ParticipantRecords as Said
 from outlast.coordinator.restore.reconcile import RecordedStep, Wait
 from outlast.coordinator.restore.reconcile_sagas import decide_saga, decide_unseen_saga
@@ -263,6 +263,34 @@ def test_a_completed_step_counts_as_done():
 def test_an_abort_without_an_excluded_participant_says_so():
     assert "excluded" not in decide_unseen_saga(GID, told_of(), frozenset()).reason
     assert "participants were excluded" in decide_unseen_saga(GID, {**told_of(), "gone": None}, {"gone"}).reason
+
+
+@pytest.mark.parametrize(
+    ("excluded", "credit", "decision", "hazard"),
+    [
+        (True, None, None, True),
+        (False, None, None, False),
+        (True, "done", COMMIT, False),
+        (True, "undone", ABORT, False),
+    ],
+)
+def test_a_saga_is_a_hazard_if_an_excluded_participant_may_have_compensated_its_step(
+    excluded, credit, decision, hazard
+):
+    plans = tuple(
+        BranchPlan(name=name, participant=name, payload=b"1", kind=STEP, after=after)
+        for name, after in (("debit", ()), ("credit", ("debit",)))
+    )
+    header = Header(epoch=1, at=100)
+    copy = RULES.evolve(None, Begun(gid=GID, protocol="saga", branches=plans, timeout_ms=1000), header)
+    copy = RULES.evolve(copy, Progressed(gid=GID, votes=(BranchVote(branch="debit", vote=VoteKind.DONE),)), header)
+    told = {
+        "debit": None if excluded else Said(steps=(RecordedStep(name="debit", state="done"),)),
+        "credit": Said(steps=(RecordedStep(name="credit", state=credit),) if credit else ()),
+    }
+    found = decide_saga(copy, told, {"debit"} if excluded else set())
+    assert (found.decision, found.hazard) == (decision, hazard)
+    assert caught_up(copy, found, header).decision is decision
 
 
 def test_a_completed_step_counts_as_done_in_a_saga_from_the_backup():
