@@ -29,12 +29,12 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from outlast.coordinator.config import ConfigError, NodeConfig, Peer
+from outlast.coordinator.config import ConfigError, NodeConfig, Peer, split_address
 from outlast.coordinator.reading.files import text_in
 from outlast.coordinator.reading.names import valid_name
 
 from ..certificates import Authority, CertificateKind, CertificateTrouble, Wanted, make_secret
-from .ports import HOST, consecutive_ports, free_ports
+from .ports import HOST, consecutive_ports, free_ports, further_ports
 from .process import Identity, ProcessTrouble
 
 Settings = Mapping[str, Mapping[str, float | int]]
@@ -298,7 +298,8 @@ def add_rows(data: Path, nodes: Sequence[str]) -> None:
         configs = read_layout(data)
         first, peers = configs[0], [config.me for config in configs]
         if node not in {peer.id for peer in peers}:
-            api, raft = free_ports(2)
+            used = {split_address(address, "address")[1] for peer in peers for address in (peer.api, peer.raft)}
+            api, raft = further_ports(used, 2)
             peers.append(Peer(id=node, api=f"{HOST}:{api}", raft=f"{HOST}:{raft}"))
             if first.tls is not None:
                 _certify(data / "tls", CertificateKind.NODE, [node])

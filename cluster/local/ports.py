@@ -4,6 +4,7 @@ import fcntl
 import os
 import random
 import socket
+from collections.abc import Collection
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -53,6 +54,15 @@ def free_ports(count: int) -> list[int]:
     raise ProcessTrouble(
         f"cannot find {count} free ports between {_FIRST} and {end}; stop some servers, or choose ports with --port"
     )
+
+
+def further_ports(used: Collection[int], count: int) -> list[int]:
+    """Continue the range of `used` if the user chose it with --port and it has room. Raises `ProcessTrouble`."""
+    following = range(max(used) + 1, max(used) + 1 + count)
+    is_range = max(used) - min(used) + 1 == len(used)
+    if is_range and following[-1] <= 65_535 and all(map(is_free, following)):
+        return list(following)
+    return free_ports(count)
 
 
 def consecutive_ports(base: int, count: int) -> list[int]:
