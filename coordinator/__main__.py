@@ -142,7 +142,7 @@ def _reload(tls: Tls, credentials: Credentials) -> None:
         _log.warning("%s has changed, but %s takes effect only when the node restarts", setting, what)
     edits = config_edits(tls.config)
     if edits.error is not None:
-        _log.error("the configuration file was edited, and this node could not restart now: %s", edits.error)
+        _log.error("the configuration file was edited, and this node would now fail to restart: %s", edits.error)
     elif edits.settings:
         _log.warning(
             "SIGHUP does not reload the configuration file; restart the node to apply the changes to %s",

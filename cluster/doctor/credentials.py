@@ -121,7 +121,7 @@ def _next_start(where: str, loaded: Mapping[str, Any]) -> Iterable[Finding]:
             where,
             Severity.WARNING,
             "config_invalid",
-            f"the configuration file was edited, and the node could not restart now: {error}",
+            f"the configuration file was edited, and the node would now fail to restart: {error}",
             "correct that error before you restart the node",
         )
     if edited := loaded.get("edited_settings"):
