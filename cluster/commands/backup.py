@@ -181,7 +181,8 @@ _LOST_KEYS: Final = (
 
 _ONE_SIDED: Final = (
     "warning: transactions may now abort although {name} has done its part, or commit although {name} has undone its "
-    "part. Some transactions may be known only to {name}, so audit your data for the whole time since the backup. When "
+    "part. Some transactions may be known only to {name}, so audit your data for the whole time since the backup. A "
+    "cluster below log level 10 does not mark the affected transactions (`outlast help BACKUP`). Otherwise, when "
     "the reconciliation has ended, start with the transactions that this command lists: "
     "outlast tx list --limit 1000 --heuristic"
 )
