@@ -243,6 +243,12 @@ class Inquiry:
                     "%(forgotten)d with an unknown outcome",
                     self._counts(),
                 )
+                if lost.without:
+                    _log.warning(
+                        "the restore excluded %s, so some transactions may be half done. Check your data as described "
+                        'under "Exclude a participant" in `outlast help BACKUP`',
+                        ", ".join(lost.without),
+                    )
         return progress
 
     def _undecided(self, lost: LostRange) -> list[Transaction]:

@@ -385,7 +385,7 @@ async def test_closing_the_lost_range_raises_no_floor_above_an_unfinished_transa
 @pytest.mark.slow
 @pytest.mark.usefixtures("records_stay")
 @pytest.mark.parametrize("left_out", [False, True])
-async def test_reconciliation_waits_for_a_participant_that_does_not_answer(world, left_out):
+async def test_reconciliation_waits_for_a_participant_that_does_not_answer(world, left_out, caplog):
     gid = "test-5-1"
     for manager in (world.a, world.b):
         await world.prepare(manager, gid)
@@ -409,11 +409,13 @@ async def test_reconciliation_waits_for_a_participant_that_does_not_answer(world
             await life.closed()
             assert (await world.states(gid))[gid] == "ca", "which is what leaving it out may cost"
             await assert_doctor_reports_hazard_until_acknowledged(life, gid)
+            assert "the restore excluded a, so some transactions may be half done" in caplog.text
         else:
             await life.node.register("a", life.servers[0].url)
             await life.closed()
             assert (await world.states(gid))[gid] == "cc"
             assert life.node.node.ledger.heuristic() == []
+            assert "half done" not in caplog.text
 
 
 async def assert_doctor_reports_hazard_until_acknowledged(life, gid):
@@ -1023,7 +1025,7 @@ async def test_the_test_catches_sending_the_floor_during_reconciliation(world, s
 
 
 @pytest.mark.slow
-async def test_the_test_catches_deciding_before_all_participants_have_answered(world, monkeypatch):
+async def test_the_test_catches_deciding_before_all_participants_have_answered(world, monkeypatch, caplog):
     testimonies = Inquiry._collect_records
 
     async def hasty(self, asked, held, unknown):
@@ -1033,4 +1035,4 @@ async def test_the_test_catches_deciding_before_all_participants_have_answered(w
     monkeypatch.setattr(Inquiry, "_collect_records", hasty)
     with pytest.raises((AssertionError, TimeoutError)):
         async with asyncio.timeout(5):
-            await test_reconciliation_waits_for_a_participant_that_does_not_answer(world, left_out=False)
+            await test_reconciliation_waits_for_a_participant_that_does_not_answer(world, False, caplog)
