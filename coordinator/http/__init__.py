@@ -12,6 +12,7 @@ authentication  finds the caller of a request, by token or client certificate
 permissions     what each role may do: a new route needs an entry here
 audit           logs who changed something by hand, and who was refused
 redirects       logs requests that a proxy's redirect has probably changed
+ignored_input   warns about query parameters and headers that have no effect
 security        keeps other sites' web pages out
 body            reads a request body within the size and time limits
 relay           finds the leader, and retries when the leader changes

@@ -26,6 +26,7 @@ from .audit import described, is_audited
 from .authentication import ANONYMOUS, authenticate, link_holder
 from .body import decompressed_body, whole_body
 from .exchange import HttpResponse, Request, Stream, problem, refusal
+from .ignored_input import IgnoredInput, InputWarnings
 from .page import PATHS
 from .permissions import require_route
 from .routes.addresses import is_signed_link, repaired_link
@@ -60,6 +61,7 @@ class Application:
         self.credentials, self.audit = api.credentials, api.audit
         self.nodes = {NODES_HEADER: ", ".join(peer.url for peer in config.nodes)}
         self.large_work = LargeWork()
+        self.warnings = InputWarnings()
         self.routing = Routing([*api.routes(), *api.streams()])
 
     def call(self, head: Head) -> "Call | None":
@@ -115,6 +117,7 @@ class Call:
         else:
             self._route, self._parts = found
             self._is_audited = is_audited(self._route, self._caller)
+            self._ignored = None if self._is_signed_link else IgnoredInput(head) or None
 
     def _check(self) -> None:
         """Authenticate the request. Raises `OutlastError`."""
@@ -173,6 +176,10 @@ class Call:
                     self._application.audit.requested(self._caller, self._what, self._head, transport)
                 request = Request(method, url.raw_path_qs, self._parts, url.query, headers, self._caller, body)
                 answer = await route(request)
+                if self._ignored is not None and answer.status < 300 and (warning := self._ignored.warning(headers)):
+                    answer = self._application.warnings.report(
+                        warning, answer, caller=self._caller.name, route=f"{method} {self._route.path}"
+                    )
             except Exception as error:  # noqa: BLE001  # a client must not receive a stack trace
                 answer = self._failed(error)
             finally:

@@ -15,6 +15,7 @@ from ..serving.answers import HttpResponse, in_json
 
 __all__ = [
     "HOW_TO_OPEN_LINK",
+    "KEY_HEADER",
     "PROBLEM_TYPE",
     "HttpResponse",
     "Request",
@@ -26,6 +27,7 @@ __all__ = [
     "refusal",
 ]
 
+KEY_HEADER: Final = "Idempotency-Key"
 PROBLEM_TYPE: Final = "application/problem+json"
 HOW_TO_OPEN_LINK: Final = "To answer in a browser, open the signed link's `page` or `url`"
 

@@ -67,6 +67,10 @@ def _nothing(method: str, path: str, allowed: str) -> HttpResponse:
 
 def _hint(path: str) -> str:
     """Explain a path that does not exist, if it shows a common mistake."""
+    if path.startswith("//"):
+        return ": the path begins with two slashes. Remove the trailing / from the node's URL"
+    if "//" in path:
+        return ": a part of the path is empty. Check that the gid or name is not an unset variable"
     if "/v1/" in path[1:]:
         return ": a node's URL must not include /v1, which is already part of each API path"
     if path.startswith("/v1/") and path.endswith("/"):

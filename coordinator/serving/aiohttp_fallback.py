@@ -142,4 +142,6 @@ def _status_and_detail(error: HttpProcessingError) -> tuple[int, str]:
     said = lines[0].strip().rstrip(":")[:200] if lines else ""
     if said.startswith("Too many headers"):
         return 431, "there are too many headers"
+    if said.startswith("Missing expected LF after header value"):
+        return 400, "a header's value contains a carriage return, perhaps from a file with Windows line endings"
     return 400, f"this is not an HTTP request: {said or type(error).__name__}"

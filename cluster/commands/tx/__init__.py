@@ -44,7 +44,7 @@ from .acknowledge import acknowledge_arguments
 from .address import address_arguments
 from .give_up import give_up_arguments
 from .listing import attempts_with_key, listing_arguments, mention_latest_attempt
-from .output import PATIENCE_S, a_gid, is_saga, not_yet, path_to, print_as_asked, reason_of
+from .output import PATIENCE_S, a_gid, a_key, is_saga, not_yet, path_to, print_as_asked, reason_of
 from .resolve import resolve_arguments
 from .summary import summary_arguments
 
@@ -119,8 +119,18 @@ def _submit_arguments(command: argparse.ArgumentParser) -> None:
         metavar="S",
         help="abort if still undecided after this many seconds, or a duration such as 2h (10)",
     )
-    command.add_argument("--key", type=a_text, help="idempotency key; identifies one transaction for up to 20 hours")
+    command.add_argument(
+        "--key", type=_a_new_key, help="idempotency key; identifies one transaction for up to 20 hours"
+    )
     command.add_argument("--protocol", help="the commit protocol: 2pc or saga (2pc)")
+
+
+def _a_new_key(text: str) -> str:
+    """An idempotency key that can be sent in a header."""
+    key = a_key(text)
+    if strange := next((each for each in key if not each.isprintable()), None):
+        raise argparse.ArgumentTypeError(f"an idempotency key cannot contain {strange!a}")
+    return key
 
 
 async def submit(arguments: argparse.Namespace, caller: Caller) -> int:

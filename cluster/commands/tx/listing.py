@@ -100,7 +100,7 @@ def mention_latest_attempt(key: str, attempts: Sequence[Mapping[str, Any]]) -> N
 
 async def _find_key(caller: Caller, key: str) -> dict[str, Any] | None:
     if key.isascii() and key.isprintable():
-        async for rows, _after in pages(caller, {"key": key, "results": "false"}):
+        async for rows, _after in pages(caller, {"key": key.strip() or key, "results": "false"}):  # as in a header
             for txn in rows:
                 return txn
     return None

@@ -74,6 +74,8 @@ class TransactionRequest(Record, frozen=True):
 def new_transaction(body: Mapping[str, Any], limits: Limits) -> tuple[TransactionRequest, str]:
     """The transaction and `wait` of a `POST /v1/transactions`. Raises `Unprocessable`, `TooLarge`."""
     only(body, ("protocol", "branches", "timeout_s", "wait", "retry_errors", "covers"), "the body")
+    if not body:
+        raise Unprocessable("the body is empty; send a JSON object with the field branches", code="no_branches")
     protocol = _protocol(body, _PROTOCOLS)
     is_saga = protocol == SAGA
     branches = _branches(body.get("branches"), limits, is_saga=is_saga)
@@ -345,6 +347,8 @@ def idempotency_key(value: str | None, limits: Limits) -> str | None:
     if value is None:
         return None
     if not _is_key(value, limits):
+        if strange := next((each for each in value if not " " <= each <= "~"), None):
+            raise BadRequest(f"Idempotency-Key must consist of printable ASCII characters, but contains {strange!a}")
         raise BadRequest(
             f"Idempotency-Key must be 1 to {limits.max_key_length} printable ASCII characters (max_key_length)"
         )
@@ -441,12 +445,19 @@ def _filter(query: Mapping[str, str], state: str | None) -> Filter:
     )
 
 
+_LOST_PLUS: Final = re.compile(r":\d\d(\.\d+)? \d\d:?\d\d$")
+"""The end of a timestamp whose UTC offset began with a `+`, which a query string turns into a space."""
+
+
 def _date_ms(text: str, field: str) -> int:
     """Parse an ISO 8601 date or timestamp into Unix milliseconds. Raises `Unprocessable`."""
     try:
         date = datetime.fromisoformat(text)
     except ValueError as error:
-        raise Unprocessable(f"{field} must be a timestamp such as 2026-01-31T12:00:00Z, not {text[:40]!r}") from error
+        hint = ". In a URL, write + as %2B" if _LOST_PLUS.search(text) else ""
+        raise Unprocessable(
+            f"{field} must be a timestamp such as 2026-01-31T12:00:00Z, not {text[:40]!r}{hint}"
+        ) from error
     return round((date if date.tzinfo else date.replace(tzinfo=UTC)).timestamp() * 1000)
 
 

@@ -33,6 +33,7 @@ _ADDRESS: Final = "/v1/transactions/{gid}/branches/{branch}/address"
 
 _LINK_ERRORS: Final = {
     "malformed": 'the body must be a JSON object, such as {} or {"refused": "REASON"}',
+    "misplaced_field": 'send the refusal in the body, as {"refused": "REASON"}, not in the query string',
     "not_open": "this step is not waiting for an answer",
     "not_refusable": "this step can be completed, but not refused",
 }

@@ -18,14 +18,13 @@ from ...protocol.transaction import NOTHING_HEARD, Decision, Transaction
 from ...reading.json_text import json_answer, json_bytes
 from ...wire import CLUSTER_HEADER
 from .. import rendering
-from ..exchange import HttpResponse, Request, Route, answer, in_json, refusal
+from ..exchange import KEY_HEADER, HttpResponse, Request, Route, answer, in_json, refusal
 from ..parsing import requests as parsing
 from ..permissions import require_event, require_own_transaction, require_participants
 from ..redirects import RedirectWarnings
 from .route_group import Parts, RouteGroup
 from .submission import Submission
 
-KEY_HEADER: Final = "Idempotency-Key"
 WAIT_HEADER: Final = "Outlast-Wait-Ms"
 """The header that says how much longer the client will wait for a response."""
 
@@ -34,6 +33,9 @@ _EXTRA_WAIT_S: Final = 1.0
 
 _ACKNOWLEDGED: Final = "acknowledged"
 """What `wait=ended` means in the commit of a transaction that named its participants."""
+
+_NO_REFUSAL: Final = ("", "false", "null")
+"""Values of the query parameter `refused` that agree with an approval. Any other value would be approved by mistake."""
 
 _ROWS_AT_ONCE: Final = 500
 """Transactions that are read for a page before other work gets a turn: a long list must not delay heartbeats."""
@@ -147,6 +149,11 @@ class Transactions(RouteGroup):
     async def _complete(self, request: Request) -> HttpResponse:
         gid, branch = request.parts["gid"], request.parts["branch"]
         result, refused = await self._read(request, parsing.completion)
+        if refused is None and request.query.get("refused", "") not in _NO_REFUSAL:
+            raise Unprocessable(
+                'send the refusal in the body, as {"refused": "REASON"}, not in the query string; nothing was done',
+                code="misplaced_field",
+            )
 
         async def here() -> HttpResponse:
             self._require_access(request, gid)

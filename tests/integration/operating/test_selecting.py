@@ -81,6 +81,16 @@ def begin(client, key):
     return client.submit(plan, key=key, timeout_s=600, wait="none").gid
 
 
+def test_a_key_from_a_file_names_one_transaction_whatever_surrounds_it(tx, capsys):
+    submit = ("submit", "--branch", 'desk={"op": "nothing"}', "--key")
+    gid = tx(*submit, "pay-1").split()[0]
+    for key in ("pay-1\r", "\ufeffpay-1", "pay-1 "):
+        assert tx(*submit, key).split()[0] == tx("show", key).split()[0] == gid
+    with pytest.raises(SystemExit):
+        tx(*submit, "pay-1\rpay-2")
+    assert r"an idempotency key cannot contain '\r'" in capsys.readouterr().err
+
+
 def test_a_key_selects_only_its_own_transaction(client, tx):
     gids = {key: begin(client, key) for key in ("order-17", "order-1700", "order-17-2", "a/b c?")}
     for key, gid in gids.items():

@@ -1091,6 +1091,8 @@ async def test_invalid_urls_are_explained_and_valid_ones_normalized(node: Runnin
         ("GET", "/v1/v1/transactions", "must not include /v1"),
         ("POST", "/v1/transactions/", "remove the trailing /"),
         ("GET", "/v1/participants/", "or add the missing name after it"),
+        ("POST", "//v1/transactions", "Remove the trailing / from the node's URL"),
+        ("POST", "/v1/transactions//abort", "a part of the path is empty"),
         ("GET", "/nothing/", "GET /nothing/"),
     ],
 )

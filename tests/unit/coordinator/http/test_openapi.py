@@ -12,9 +12,9 @@ from openapi_spec_validator.validation.exceptions import OpenAPIValidationError
 
 from outlast.coordinator.config import Limits
 from outlast.coordinator.errors import OutlastError
-from outlast.coordinator.http.exchange import problem
+from outlast.coordinator.http.exchange import KEY_HEADER, problem
 from outlast.coordinator.http.parsing.requests import idempotency_key, resolution
-from outlast.coordinator.http.routes.transactions import KEY_HEADER, WAIT_HEADER
+from outlast.coordinator.http.routes.transactions import WAIT_HEADER
 from outlast.coordinator.reading.json_text import Malformed
 from outlast.coordinator.reading.names import valid_participant
 from outlast.coordinator.wire import request_from_wire

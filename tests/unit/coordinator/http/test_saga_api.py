@@ -152,6 +152,25 @@ async def test_an_approval_that_may_have_lost_its_body_is_logged(shop, scripted,
     assert (f"accepted as an approval of the step parcel of {gid}" in caplog.text) == is_logged
 
 
+@pytest.mark.parametrize("is_signed", [False, True])
+async def test_a_refusal_in_the_query_string_does_not_approve_the_step(shop, scripted, is_signed):
+    scripted.rule = about("parcel", saying({"state": "started"}))
+    gid = (await begun(shop, wait="none")).json["gid"]
+    step = f"/v1/transactions/{gid}/branches/parcel"
+
+    async def is_waiting():
+        return states(await shop.show(gid))["parcel"] == "started"
+
+    await eventually(is_waiting)
+    path = (await shop.call("POST", f"{step}/address")).json["path"] + "&" if is_signed else f"{step}/complete?"
+    reply = await shop.call("POST", f"{path}refused=too+late")
+    assert (reply.status, reply.code) == (422, "misplaced_field")
+    assert "send the refusal in the body" in reply.json["detail"]
+    assert await is_waiting()
+    assert (await shop.call("POST", f"{path}refused=false")).status == 200
+    assert (await shop.show(gid))["decision"] == "commit"
+
+
 async def test_a_started_step_can_be_refused(shop, scripted):
     scripted.rule = about("parcel", saying({"state": "started"}))
     gid = (await begun(shop, wait="none")).json["gid"]
