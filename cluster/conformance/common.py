@@ -19,11 +19,19 @@ from .rules import Broken, CannotCheck, Rule, Skipped, Unsupported
 LARGEST_BYTES: Final = {"prepare": 200_000, "do": 200_000, "undo": 400_000, "open_sagas": 7_000_000}
 """The largest body of each request under a node's default limits. A test compares these sizes with the manual."""
 
+RESTORED_EPOCH: Final = 100_002
+"""An epoch of a restored cluster. Its gids, as numbers, exceed 2^53."""
+
 
 async def first_run(player: Player, protocol: Protocol) -> None:
     """Find out whether the participant supports the protocol, and how the payload changes its data."""
     branch, before = player.branch(), await player.look()
-    response = await player.send(protocol.work, branch)
+    try:
+        response = await player.send(protocol.work, branch)
+    except Unsupported:
+        if protocol is SAGAS:  # a node concludes that the step has not run, and never compensates it
+            await player.expect_change(Rule.RESPONSES, before, 0 * before)
+        raise
     if isinstance(response.answer, StaleEpoch):
         player.new_epoch(response.answer.epoch + 1)
         raise Broken(Rule.CLUSTERS, "the first message of a new cluster is accepted, whatever its epoch")
@@ -80,6 +88,13 @@ async def two_branches(player: Player, protocol: Protocol) -> None:
     first = player.branch()
     await player.roll_back(Rule.KEYS, protocol, first)
     await player.start(Rule.KEYS, protocol, player.branch(first.gid, f"{BRANCH}-2"))
+
+
+async def restored_gids(player: Player, protocol: Protocol) -> None:
+    """Neighbouring gids have separate records, even if a floating-point number cannot tell them apart."""
+    player.new_epoch(RESTORED_EPOCH)
+    await player.roll_back(Rule.KEYS, protocol, player.branch(player.gid(1)))
+    await player.start(Rule.KEYS, protocol, player.branch(player.gid(2)))
 
 
 async def refusal(player: Player, protocol: Protocol) -> None:

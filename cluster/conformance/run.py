@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from . import common, orders, sagas, two_phase
 from .caller import NodeCaller
@@ -17,6 +17,9 @@ from .target import Target
 
 Progress = Callable[[int, int, str], None]
 """Called before each case, with its number, the number of cases, and the stage that it belongs to."""
+
+
+_LARGE_GIDS: Final = "large gids"
 
 
 class Case(NamedTuple):
@@ -89,8 +92,9 @@ class _Run:
                 raise CannotCheck(f"nothing can be checked: {reasons}. Check the URL and --payload")
             cases = sorted(
                 (case for protocol in player.accepted for case in _cases(player, protocol, node)),
-                # Clusters come first, because all later cases raise the epoch and the floor.
-                key=lambda case: Rule.CLUSTERS not in case.rules,
+                # Clusters come first, because all later cases raise the epoch and the floor. Large gids come last,
+                # because the epoch cannot be lowered again.
+                key=lambda case: (Rule.CLUSTERS not in case.rules, case.stage.endswith(_LARGE_GIDS)),
             )
             await self._play_all(cases)
 
@@ -214,8 +218,10 @@ def _cases(player: Player, protocol: Protocol, node: StandInNode | None) -> Iter
         yield case("open sagas", "a saga that has ended", Rule.ENDED_SAGAS, partial(sagas.ended_saga, player))
         yield case("open sagas", "a saga that is open", Rule.OPEN_SAGAS, partial(sagas.open_saga, player))
         yield case("open sagas", "new steps of a saga that is open", Rule.OPEN_SAGAS, partial(sagas.new_steps, player))
-        restored = partial(sagas.open_saga, player, sagas.RESTORED_EPOCH)
+        restored = partial(sagas.open_saga, player, common.RESTORED_EPOCH)
         title = "a saga that is open after a restore, when the numbers in open_sagas exceed 2^53"
         yield case("open sagas", title, Rule.OPEN_SAGAS, restored, Rule.OPEN_SAGAS)
     needs = (Rule.STALE_WORK, Rule.FLOOR, Rule.OPEN_SAGAS, Rule.ENDED_SAGAS)
     yield case("a restart", f"a restart after a {work}", Rule.DURABILITY, shared(common.restart), *needs)
+    title = f"a {work} after a restore, when a gid as one number exceeds 2^53"
+    yield case(_LARGE_GIDS, title, Rule.KEYS, shared(common.restored_gids), Rule.KEYS)

@@ -11,9 +11,6 @@ from .rules import Broken, Rule, Skipped, Unsupported
 
 _PAUSE_S: Final = 0.1
 
-RESTORED_EPOCH: Final = 100_002
-"""An epoch of a restored cluster. Its gids, as numbers, exceed 2^53."""
-
 
 async def retry_step(player: Player) -> None:
     """A retry step that fails runs again when it is retried."""

@@ -149,6 +149,8 @@ class Faulty:
         if not message["epoch"] and self.fault == f"rejects epoch 0 in {call}":
             return web.json_response({"detail": "epoch is required"}, status=400)
         status, body = self._open_sagas(message) if call == "open_sagas" else await self._handle(call, message)
+        if call == "do" and self.fault == "responds 404 after a step":
+            status = 404
         if self.on_message is not None:
             status, body = await self.on_message(call, message) or (status, body)
         return web.json_response(body, status=status)
@@ -160,6 +162,8 @@ class Faulty:
         name, position = parse(message["gid"])
         cluster = self._cluster(name)
         key = position, None if self.fault == "keys records by gid" else message["branch"]
+        if self.fault == "keys records by a float":
+            key = divmod(int(float(position[0] << 40 | position[1])), 2**40), key[1]
         is_step = call in ("do", "undo", "halt")
         is_unlocked = self.fault == ("does not lock steps" if is_step else "does not lock branches")
         async with nullcontext() if is_unlocked else self._locks[name, key]:

@@ -19,6 +19,7 @@ FAULTS = {
     "misspells a state": Rule.RESPONSES,
     "always compresses": Rule.RESPONSES,
     **{f"limits {call} to 100 KiB": Rule.RESPONSES for call in ("prepare", "do", "undo", "open_sagas")},
+    "responds 404 after a step": Rule.RESPONSES,
     "keys records by gid": Rule.KEYS,
     "does not lock branches": Rule.LOCKING,
     "does not lock steps": Rule.LOCKING,
@@ -90,6 +91,12 @@ async def test_a_fault_breaks_only_its_rule(fault):
 async def test_every_correct_way_to_handle_a_lock_conflict_passes(on_conflict):
     report = await checked(participant := Faulty(on_conflict=on_conflict), conflict_s=0.05)
     assert (report.findings, report.unchecked, report.error, participant.prepared) == ([], {}, None, {})
+
+
+async def test_a_gid_in_a_floating_point_number_is_caught_at_the_epochs_of_a_restored_cluster():
+    report = await checked(Faulty("keys records by a float", without=("do",)))
+    assert list(report.broken) == [Rule.KEYS]
+    assert "exceeds 2^53" in report.findings[0].case
 
 
 async def test_the_report_names_the_compression():
