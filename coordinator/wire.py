@@ -294,7 +294,7 @@ def _no_success_from_wire(message: Request, status: int, body: dict[str, Any]) -
     if body.get("code") == "stale_epoch" and isinstance(message, Prepare | Do):
         epoch = whole(body.get("epoch"))
         if epoch is None:
-            raise Malformed("stale_epoch without an epoch")
+            raise Malformed("stale_epoch, but the field epoch is missing or is not a number")
         return StaleEpoch(gid=gid, branch=branch, epoch=epoch)
     state = body.get("state")
     is_missing_step = type(message) is Undo and message.acknowledged and state == "unknown"
@@ -320,7 +320,7 @@ def _result_from_wire(body: dict[str, Any]) -> bytes | None:
     return None if result is None else _json_of_foreign(result)
 
 
-def failure(status: int, body: object, nobody: str = "no participant is at this URL") -> str:
+def failure(status: int, body: object, nobody: str = "no participant is at this URL, or it lacks this endpoint") -> str:
     """Describe an unexpected HTTP status, including any explanation in the body.
 
     nobody: the explanation to use for a 404 whose body has none.
@@ -336,8 +336,10 @@ def failure(status: int, body: object, nobody: str = "no participant is at this 
 def _refusal_from_wire(message: Request, body: dict[str, Any]) -> Refused:
     # Many libraries write null for a field that is left out.
     reason, retryable = body.get("reason"), body.get("retryable")
-    if not isinstance(reason, str | None) or not isinstance(retryable, bool | None):
-        raise Malformed("reason must be a string and retryable a boolean")
+    if not isinstance(reason, str | None):
+        raise Malformed("a refusal whose reason is not a string")
+    if not isinstance(retryable, bool | None):
+        raise Malformed("a refusal whose field retryable is not a boolean")
     reason = "no reason given" if reason is None else _text(reason)
     return Refused(gid=message.gid, branch=message.branch, reason=reason, retryable=bool(retryable))
 
