@@ -339,6 +339,11 @@ def status_lines(found: dict[str, Any]) -> Iterator[str]:
     if found["awaits_copy"]:
         yield "this cluster is waiting for a backup to be restored: outlast restore FILE"
         return
+    for name in found.get("unlisted_sagas", ()):
+        yield (
+            f"warning: participant {name} cannot list its sagas, so sagas that began after the backup may be half "
+            'done. Audit its data as described under "Custom participants" in `outlast help BACKUP`'
+        )
     if not found["open"]:
         yield "nothing is left to reconcile" + (f"; reconciled: {settled}" if any(found["settled"].values()) else "")
         return
@@ -357,7 +362,7 @@ def _still_open(found: dict[str, Any]) -> int:
     return complain(
         f"the backup is restored, but the reconciliation is still waiting for {names}. It continues in the "
         "background; check it with `outlast restore --status`. Start the participants that are down, and register the "
-        "new URL of any that have moved. Use --without only for a participant whose database is lost: excluding one "
-        "that still has its data can leave transactions half done",
+        "new URL of any that have moved. Excluding a participant can leave transactions half done, so use --without "
+        "only if its database is lost, or if it is a custom participant that cannot report its records",
         UNKNOWN,
     )

@@ -118,6 +118,8 @@ class Inquiry:
         self.rounds = 0
         """How often participants were asked."""
         self._alarmed: set[str] = set()
+        self._unlisted: set[str] = set()
+        """The participants that may hide sagas. They are still reported after the range is closed."""
 
     def start(self) -> None:
         """Start checking in the background whether there is anything to reconcile."""
@@ -135,6 +137,9 @@ class Inquiry:
 
     def status(self) -> dict[str, Any]:
         """The progress of the reconciliation, for the API. It is complete only on the leader."""
+        return self._progress() | ({"unlisted_sagas": sorted(self._unlisted)} if self._unlisted else {})
+
+    def _progress(self) -> dict[str, Any]:
         lost = self._ledger.lost
         if lost is None:
             waits = self._driver.after_restore.awaits_copy
@@ -198,6 +203,7 @@ class Inquiry:
         self._views = dict(zip(asked, views, strict=True))
         if not self._open(lost):
             return False
+        self._report_unlisted_sagas()
         held = self._undecided(lost)
         unknown = sorted(
             {gid for view in views for gid in view.prepared if self._ledger.get(gid) is None},
@@ -250,6 +256,15 @@ class Inquiry:
                         ", ".join(lost.without),
                     )
         return progress
+
+    def _report_unlisted_sagas(self) -> None:
+        for name in sorted(self._sagas.unlisted() - self._unlisted):
+            self._unlisted.add(name)
+            _log.error(
+                "ALARM: participant %s cannot list its sagas, so the restore may leave sagas half done if they began "
+                'after the backup. Audit its data as described under "Custom participants" in `outlast help BACKUP`',
+                name,
+            )
 
     def _undecided(self, lost: LostRange) -> list[Transaction]:
         """The transactions that remain to be reconciled, excluding sagas."""

@@ -7,7 +7,8 @@ the lost range in progress. The participant lists the sagas of the range that ma
 ascending order.
 
 A participant that does not list steps is asked to compensate a step that never existed. If it does not know that call,
-it has no part in any saga. Otherwise an operator must find out what it has done, as with two-phase commit.
+it has no part in any saga. Otherwise an operator must find out what it has done, as with two-phase commit. If no other
+participant knows of an unsettled saga, there is nothing to wait for, so the operator is only warned (`unlisted`).
 """
 
 import asyncio
@@ -45,6 +46,7 @@ class _ParticipantProgress:
     knows_epoch: it has been told the current epoch.
     still: since then, it has reported having no work from the lost range in progress.
     has_steps: whether it supports sagas; None while that is unknown.
+    lists_sagas: it has answered the query for its sagas with a list.
     """
 
     participant: Participant
@@ -52,6 +54,7 @@ class _ParticipantProgress:
     knows_epoch: bool = False
     still: bool = False
     has_steps: bool | None = None
+    lists_sagas: bool = False
 
 
 class SagaInquiry:
@@ -111,7 +114,7 @@ class SagaInquiry:
             heard.has_steps = heard.has_steps if heard.has_steps is not None else await self._takes_steps(heard, lost)
             heard.since = None
             return
-        heard.has_steps = True
+        heard.has_steps = heard.lists_sagas = True
         if not heard.still:
             return  # work in progress may change the records at any moment
         last = heard.since - 1
@@ -152,6 +155,10 @@ class SagaInquiry:
             return []
         self._unseen = {gid for gid in self._unseen if self._ledger.get(gid) is None}
         return sorted(self._unseen, key=lambda gid: Gid.parse(gid) or Gid("", 0, 0))
+
+    def unlisted(self) -> set[str]:
+        """The participants that run steps but do not list their sagas. A saga that only they know stays hidden."""
+        return {name for name, heard in self._heard.items() if heard.has_steps and not heard.lists_sagas}
 
     def over(self, names: Iterable[str], lost: LostRange) -> bool:
         """Whether all sagas have been reconciled."""

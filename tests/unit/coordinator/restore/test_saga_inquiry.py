@@ -377,6 +377,30 @@ async def test_reconciliation_waits_for_a_participant_that_runs_steps_but_cannot
         assert life.txn(gid).heuristic == ("hazard" if does_steps else None)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("does_steps", [False, True])
+async def test_a_restore_warns_of_a_participant_that_may_hide_sagas(tmp_path, scripted, capsys, caplog, does_steps):
+    """No other participant knows of a saga, so the reconciliation has nothing to wait for."""
+
+    def answer(heard):
+        if heard.path.startswith("/branches"):
+            return http(200, {"branches": []}, close=True)
+        return http(404) if heard.call == "undo" and not does_steps else honest(heard)
+
+    scripted.rule = answer
+    shops = Shops(tmp_path)
+    async with Shopping(shops) as life:
+        await life.node.register("c", scripted.url)
+        await life.backup()
+    file = tmp_path / "backup.outlast"
+    file.write_bytes(shops.copy)
+    async with Shopping(shops) as life:
+        assert await asyncio.to_thread(main, ["restore", str(file), "--url", life.node.url]) == 0
+        assert (await life.status()).get("unlisted_sagas") == (["c"] if does_steps else None)
+    assert ("warning: participant c cannot list its sagas" in capsys.readouterr().out) == does_steps
+    assert caplog.text.count("ALARM: participant c cannot list its sagas") == does_steps
+
+
 async def test_invalid_answers_do_not_abort_a_round(monkeypatch):
     questions = ParticipantQueries(configs(("n1",))[0], Ledger("test"), None)
     row = b'{"gid":"test-1-1","branch":"b","state":"done","kind":"step","result":1e999}'
