@@ -8,6 +8,7 @@ import { compensate, Refuse, schema, work } from "./stock.mjs";
 const { DATABASE_URL, PORT = "7201", NODES = "", NODE_TOKEN, PARTICIPANT_TOKEN } = process.env;
 const MAX_BODY_BYTES = 16 << 20;
 const IN_DOUBT_AFTER_S = 2;
+const SAGAS_PER_PAGE = 1000;
 const XID_PREFIX = "outlast-js/";
 
 // Work can wait for row locks that only a decision releases, so decisions have their own connections.
@@ -27,7 +28,7 @@ await workPool.query(`
     cluster text PRIMARY KEY, epoch bigint NOT NULL, floor bigint NOT NULL,
     saga_floor bigint NOT NULL DEFAULT 0, open_sagas bigint[] NOT NULL DEFAULT '{}');
   CREATE TABLE IF NOT EXISTS branches(
-    cluster text, number bigint, branch text, state text NOT NULL, reason text, result json,
+    cluster text, number bigint, branch text, state text NOT NULL, reason text, result json, request json,
     PRIMARY KEY (cluster, number, branch));
   CREATE TABLE IF NOT EXISTS steps(LIKE branches INCLUDING ALL);
   ${schema}`);
@@ -40,6 +41,8 @@ function parse(gid) {
   return { cluster, number: (BigInt(epoch) << 40n) + BigInt(sequence) };
 }
 
+const gidOf = (cluster, number) => `${cluster}-${BigInt(number) >> 40n}-${BigInt.asUintN(40, BigInt(number))}`;
+
 const xid = (m) => `${XID_PREFIX}${m.gid}/${m.branch}`;
 const isPrepared = (db, m) =>
   first(db, "SELECT FROM pg_prepared_xacts WHERE gid = $1 AND database = current_database()", [xid(m)]);
@@ -51,10 +54,12 @@ async function load(db, table, m) {
 }
 
 async function store(db, table, m, record) {
+  // A restored cluster may have lost what it sent in a step's `do`.
+  const request = m.kind ? { payload: m.payload, kind: m.kind, after: m.after, deciding: m.deciding } : null;
   await db.query(
-    `INSERT INTO ${table} VALUES ($1, $2, $3, $4, $5, $6)
+    `INSERT INTO ${table} VALUES ($1, $2, $3, $4, $5, $6, $7)
      ON CONFLICT (cluster, number, branch) DO UPDATE SET state = $4, reason = $5, result = $6`,
-    [m.cluster, m.number, m.branch, record.state, record.reason, JSON.stringify(record.result ?? null)],
+    [m.cluster, m.number, m.branch, record.state, record.reason, JSON.stringify(record.result ?? null), request],
   );
   return record;
 }
@@ -70,6 +75,8 @@ async function observe(db, cluster, epoch, floor = 0n) {
   return first(db, "SELECT * FROM clusters WHERE cluster = $1", [cluster]);
 }
 
+const sagaHasEnded = (seen, number) => number < BigInt(seen.saga_floor) && !seen.open_sagas.includes(String(number));
+
 /** Runs `handle` while no other message about the branch is handled, on any server (rule 3). */
 async function locked(pool, table, message, handle) {
   const m = { ...message, ...parse(message.gid) };
@@ -77,13 +84,12 @@ async function locked(pool, table, message, handle) {
   try {
     // A session lock, because a transaction's lock would stay with the prepared transaction and block its commit.
     await db.query("SELECT pg_advisory_lock(hashtextextended($1, 0))", [xid(m)]);
+    // This lock blocks nobody. It lets every server count the messages in progress: see `listUnsettled`.
+    await db.query("SELECT pg_advisory_lock_shared(hashtext($1), $2)", [m.cluster, m.number >> 40n]);
     // The record is read first: if it has just been deleted, the floor that allowed this is then visible.
     const record = await load(db, table, m);
     const seen = await observe(db, m.cluster, m.epoch, m.floor ? parse(m.floor).number : 0n);
-    const hasEnded =
-      table === "branches"
-        ? m.number < BigInt(seen.floor)
-        : m.number < BigInt(seen.saga_floor) && !seen.open_sagas.includes(String(m.number));
+    const hasEnded = table === "branches" ? m.number < BigInt(seen.floor) : sagaHasEnded(seen, m.number);
     const response = await handle({ db, m, record, hasEnded, epoch: Number(seen.epoch) });
     await db.query("SELECT pg_advisory_unlock_all()");
     db.release();
@@ -191,7 +197,7 @@ async function undoStep({ db, m, record, hasEnded }) {
   if (!record && hasEnded) return [200, { state: "undone" }]; // rule 25
   if (!record && m.acknowledged) return [409, { state: "unknown" }]; // rule 10
   const failure = await transaction(db, "COMMIT", async () => {
-    if (record?.state === "done") await compensate(db, m.payload, record.result); // rule 20
+    if (record?.state === "done") await compensate(db, record.request.payload, record.result); // rule 20
     await store(db, "steps", m, { state: "undone", reason: "undone" }); // rule 21
   });
   return failure ? [503, { code: "pending", reason: failure.message }] : [200, { state: "undone" }];
@@ -217,13 +223,68 @@ async function openSagas({ cluster, epoch, floor_gid, open_gids }) {
   return [200, { state: "known" }];
 }
 
+// ---------------------------------------------------------------------------------------------------- restores
+
+/** Lists the prepared branches below the gid `before`, and the sagas from `since` on that have left effects. */
+async function listUnsettled(before, since) {
+  const { cluster, number } = parse(before);
+  // Count first, so that a branch that becomes prepared in the meantime is either counted or listed.
+  const { working } = await first(
+    decisionPool,
+    `SELECT count(*)::int AS working FROM pg_locks
+     WHERE locktype = 'advisory' AND objsubid = 2 AND classid = hashtext($1)::oid AND objid::bigint << 40 < $2`,
+    [cluster, number],
+  );
+  const precedes = (other) => other.cluster === cluster && other.number < number;
+  const branches = (await preparedBranches()).filter(({ gid }) => precedes(parse(gid)));
+  if (!since) return { branches, working };
+  const { rows } = await decisionPool.query(
+    `SELECT DISTINCT number FROM steps WHERE cluster = $1 AND number >= $2 AND number < $3 AND state = 'done'
+     ORDER BY number LIMIT $4`,
+    [cluster, parse(since).number, number, SAGAS_PER_PAGE],
+  );
+  const sagas = rows.map((row) => gidOf(cluster, row.number));
+  return { branches, working, sagas, more: sagas.length === SAGAS_PER_PAGE };
+}
+
+/** Lists all records of these transactions. They are read in the order in which they change, so none is missed. */
+async function listRecords(gids, withResults) {
+  const { cluster } = parse(gids[0]);
+  const prepared = (await preparedBranches()).filter(({ gid }) => gids.includes(gid));
+  const records = new Map(prepared.map((branch) => [xid(branch), branch]));
+  for (const table of ["branches", "steps"]) {
+    const sql = `SELECT * FROM ${table} WHERE cluster = $1 AND number = ANY($2)`;
+    for (const row of (await decisionPool.query(sql, [cluster, gids.map((gid) => parse(gid).number)])).rows) {
+      const record = { gid: gidOf(cluster, row.number), branch: row.branch, state: row.state };
+      const { kind = "step", after, deciding } = row.request ?? {};
+      const step = table === "steps" && { kind, after, deciding, result: withResults ? row.result : undefined };
+      records.set(xid(record), { ...record, ...step });
+    }
+  }
+  const seen = await first(decisionPool, "SELECT * FROM clusters WHERE cluster = $1", [cluster]);
+  return {
+    branches: [...records.values()],
+    known: true,
+    steps: true,
+    epoch: Number(seen?.epoch ?? 0),
+    floor: seen && seen.floor !== "0" ? gidOf(cluster, seen.floor) : null,
+    ended: gids.filter((gid) => seen && sagaHasEnded(seen, parse(gid).number)),
+  };
+}
+
+async function listBranches(query) {
+  if (query.has("gid")) return [200, await listRecords(query.getAll("gid"), query.get("results") === "true")];
+  if (query.has("before")) return [200, await listUnsettled(query.get("before"), query.get("since"))];
+  return [200, { branches: await preparedBranches() }];
+}
+
 // ---------------------------------------------------------------------------------------------------- HTTP
 
 const routes = {
   "POST /prepare": (m) => locked(workPool, "branches", m, prepare),
   "POST /commit": (m) => finish("committed", m),
   "POST /abort": (m) => finish("aborted", m),
-  "GET /branches": async () => [200, { branches: await preparedBranches() }],
+  "GET /branches": listBranches,
   "POST /do": (m) => locked(workPool, "steps", m, doStep),
   "POST /undo": (m) => locked(workPool, "steps", m, undoStep),
   "POST /halt": (m) => locked(decisionPool, "steps", m, halt),
@@ -237,9 +298,10 @@ async function respond(request) {
   if (PARTICIPANT_TOKEN && !timingSafeEqual(authorization, digest(`Bearer ${PARTICIPANT_TOKEN}`))) {
     return [401, { code: "unauthenticated" }]; // rule 11
   }
-  const route = routes[`${request.method} ${request.url.split("?")[0]}`];
+  const [path, query] = request.url.split("?");
+  const route = routes[`${request.method} ${path}`];
   if (!route) return [404, { code: "not_found" }];
-  if (request.method === "GET") return route();
+  if (request.method === "GET") return route(new URLSearchParams(query));
   if (!request.headers["content-type"]?.startsWith("application/json")) return [415, { code: "unsupported_media_type" }];
   const chunks = [];
   let size = 0;

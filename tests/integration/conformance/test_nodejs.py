@@ -11,6 +11,7 @@ from decimal import Decimal
 import asyncpg
 import pytest
 
+from outlast.cluster.cli import main
 from outlast.cluster.conformance.rules import Rule
 from outlast.cluster.conformance.run import check
 from outlast.cluster.conformance.target import Target
@@ -148,3 +149,55 @@ async def test_sagas_and_a_two_phase_commit_finish_after_the_leader_is_killed(ex
         await eventually(has_ended, "the two-phase commit ends", within_s=60, pause_s=0.05)
         assert (await (await order("order-1", "2", "4")).communicate())[0].decode() == committed
         assert await stock() == {"tea": 998, "cups": 396, "sugar": 900}
+
+
+@pytest.mark.slow
+async def test_a_restore_settles_what_happened_after_the_backup(example, dsn, database, tmp_path, capsys):
+    async def stock():
+        return dict(map(tuple, await database.fetch("SELECT sku, available FROM stock")))
+
+    async def has(**wanted):
+        return wanted.items() <= (await stock()).items()
+
+    async def submit(*steps):
+        body = {"protocol": "saga", "branches": steps, "timeout_s": 7200, "wait": "none"}
+        return (await caller.anywhere("POST", "/v1/transactions", body=body, within_s=60)).body["gid"]
+
+    def step(sku, quantity):
+        return {"participant": "stock", "branch": sku, "payload": take(sku, quantity)}
+
+    async def outlast(*words):
+        return await asyncio.to_thread(main, [*map(str, words)])
+
+    file, delay = tmp_path / "backup.outlast", {"kind": "wait", "for_s": 3600}
+    async with participant(example, dsn) as (url, _):
+        async with LocalCluster(tmp_path / "old", nodes=1) as old, old.caller() as caller:
+            await caller.anywhere("PUT", "/v1/participants/stock", body={"url": url}, within_s=60)
+            cancelled = await submit(step("tea", 1), delay, step("cups", 1))
+            await eventually(lambda: has(tea=999), "the first step is done", within_s=60, pause_s=0.05)
+            assert await outlast("backup", file, "--data", old.data) == 0
+            assert await outlast("tx", "abort", cancelled, "--data", old.data) == 0
+            half_done = await submit(step("tea", 20), delay, step("cups", 20))
+            finished = await submit(step("cups", 300))
+            await eventually(lambda: has(tea=980, cups=700), "the steps are done", within_s=60, pause_s=0.05)
+            # Nobody has decided this branch, and it locks the row that the compensation needs.
+            in_doubt = f"{finished}0"
+            prepare = {"gid": in_doubt, "branch": "tea", "epoch": 100, "payload": take("tea", 7)}
+            assert (await caller.once("POST", f"{url}/prepare", body=prepare, within_s=60)).body["vote"] == "prepared"
+
+        (tmp_path / "new/n1").mkdir(parents=True)
+        settings = (old.data / "n1/node.toml").read_text()
+        (tmp_path / "new/n1/node.toml").write_text(f"generation = 2\n{settings}")
+        async with LocalCluster(tmp_path / "new", nodes=1) as new, new.caller() as caller:
+            assert await outlast("restore", file, "--data", new.data) == 0
+            assert "cannot list its sagas" not in capsys.readouterr().err
+            for gid, decision in {
+                cancelled: "abort",
+                half_done: "abort",
+                in_doubt: "abort",
+                finished: "commit",
+            }.items():
+                path = f"/v1/transactions/{gid}?wait=ended&timeout_s=50"
+                response = await caller.anywhere("GET", path, within_s=60, try_s=60)
+                assert (response.status, response.body["decision"]) == (200, decision), response.body
+    assert await stock() == {"tea": 1000, "cups": 700}
