@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 WARNING_HEADER: Final = "Outlast-Warning"
 
 _KEYED_PATHS: Final = ("/v1/transactions", "/v1/transactions/begin")
-_KEY_LIKE: Final = re.compile("idempoten|^key$", re.IGNORECASE)
+_KEY_LIKE: Final = re.compile("dempot|^key$", re.IGNORECASE)
 _NAMES_MAX: Final = 5
 _NAME_LENGTH_MAX: Final = 40
 
@@ -56,7 +56,7 @@ class IgnoredInput:
             )
         if self._parameters:
             names = ", ".join(map(_quoted, self._parameters[:_NAMES_MAX]))
-            return f"the query string ({names}) was ignored. This request takes its fields from the JSON body"
+            return f"the query string ({names}) was ignored. This request takes no query parameters"
         return None
 
 

@@ -34,9 +34,6 @@ _EXTRA_WAIT_S: Final = 1.0
 _ACKNOWLEDGED: Final = "acknowledged"
 """What `wait=ended` means in the commit of a transaction that named its participants."""
 
-_NO_REFUSAL: Final = ("", "false", "null")
-"""Values of the query parameter `refused` that agree with an approval. Any other value would be approved by mistake."""
-
 _ROWS_AT_ONCE: Final = 500
 """Transactions that are read for a page before other work gets a turn: a long list must not delay heartbeats."""
 
@@ -149,7 +146,7 @@ class Transactions(RouteGroup):
     async def _complete(self, request: Request) -> HttpResponse:
         gid, branch = request.parts["gid"], request.parts["branch"]
         result, refused = await self._read(request, parsing.completion)
-        if refused is None and request.query.get("refused", "") not in _NO_REFUSAL:
+        if refused is None and _refuses_in_query(request):
             raise Unprocessable(
                 'send the refusal in the body, as {"refused": "REASON"}, not in the query string; nothing was done',
                 code="misplaced_field",
@@ -406,6 +403,14 @@ def _header(request: Request, name: str) -> str | None:
     if len(values) > 1:
         raise BadRequest(f"{name} is given twice")
     return values[0] if values else None
+
+
+def _refuses_in_query(request: Request) -> bool:
+    """Whether the query string, which is otherwise ignored, says that the step is refused."""
+    return any(
+        name.lower() in ("refuse", "refused") and value not in ("false", "null")
+        for name, value in request.query.items()
+    )
 
 
 def _advice(key: str | None) -> str:

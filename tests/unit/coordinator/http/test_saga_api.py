@@ -163,9 +163,10 @@ async def test_a_refusal_in_the_query_string_does_not_approve_the_step(shop, scr
 
     await eventually(is_waiting)
     path = (await shop.call("POST", f"{step}/address")).json["path"] + "&" if is_signed else f"{step}/complete?"
-    reply = await shop.call("POST", f"{path}refused=too+late")
-    assert (reply.status, reply.code) == (422, "misplaced_field")
-    assert "send the refusal in the body" in reply.json["detail"]
+    for refusal in ("refused=too+late", "refused=", "refused", "Refuse=no"):
+        reply = await shop.call("POST", path + refusal)
+        assert (reply.status, reply.code) == (422, "misplaced_field")
+        assert "send the refusal in the body" in reply.json["detail"]
     assert await is_waiting()
     assert (await shop.call("POST", f"{path}refused=false")).status == 200
     assert (await shop.show(gid))["decision"] == "commit"
