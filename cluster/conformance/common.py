@@ -29,8 +29,12 @@ async def first_run(player: Player, protocol: Protocol) -> None:
     try:
         response = await player.send(protocol.work, branch)
     except Unsupported:
-        if protocol is SAGAS:  # a node concludes that the step has not run, and never compensates it
-            await player.expect_change(Rule.RESPONSES, before, 0 * before)
+        if protocol is SAGAS and (change := await player.look() - before):
+            player.transcript.append(f"--look has changed by {change:f}")
+            raise Broken(
+                Rule.RESPONSES,
+                "a step that has run gets status 200. After a 404, 405 or 501, a node never compensates the step",
+            ) from None
         raise
     if isinstance(response.answer, StaleEpoch):
         player.new_epoch(response.answer.epoch + 1)
@@ -94,7 +98,11 @@ async def restored_gids(player: Player, protocol: Protocol) -> None:
     """Neighbouring gids have separate records, even if a floating-point number cannot tell them apart."""
     player.new_epoch(RESTORED_EPOCH)
     await player.roll_back(Rule.KEYS, protocol, player.branch(player.gid(1)))
-    await player.start(Rule.KEYS, protocol, player.branch(player.gid(2)))
+    try:
+        await player.start(Rule.KEYS, protocol, player.branch(player.gid(2)))
+    except Broken as broken:
+        advice = "Store a gid as text or in 64-bit integers, not in a floating-point number"
+        raise Broken(broken.rule, f"{broken.expected}. {advice}") from broken
 
 
 async def refusal(player: Player, protocol: Protocol) -> None:
