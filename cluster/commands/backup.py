@@ -325,11 +325,23 @@ async def _leave_out(arguments: argparse.Namespace, caller: Caller) -> int:
 
 
 def _show_status(arguments: argparse.Namespace, found: dict[str, Any]) -> None:
+    warn_of_unlisted_sagas(found)
     if arguments.json:
         print_json(found)
         return
     for line in status_lines(found):
         print(line)
+
+
+def warn_of_unlisted_sagas(found: dict[str, Any]) -> None:
+    """Name the participants whose sagas the reconciliation may have missed, on stderr."""
+    for name in found.get("unlisted_sagas", ()):
+        complain(
+            f"warning: participant {name} cannot list its sagas, so sagas that began after the backup may be half "
+            'done. Copy its records now, before it deletes them, and audit them: see "Custom participants" in '
+            "`outlast help BACKUP`",
+            OK,
+        )
 
 
 def status_lines(found: dict[str, Any]) -> Iterator[str]:
@@ -339,11 +351,6 @@ def status_lines(found: dict[str, Any]) -> Iterator[str]:
     if found["awaits_copy"]:
         yield "this cluster is waiting for a backup to be restored: outlast restore FILE"
         return
-    for name in found.get("unlisted_sagas", ()):
-        yield (
-            f"warning: participant {name} cannot list its sagas, so sagas that began after the backup may be half "
-            'done. Audit its data as described under "Custom participants" in `outlast help BACKUP`'
-        )
     if not found["open"]:
         yield "nothing is left to reconcile" + (f"; reconciled: {settled}" if any(found["settled"].values()) else "")
         return

@@ -262,7 +262,8 @@ class Inquiry:
             self._unlisted.add(name)
             _log.error(
                 "ALARM: participant %s cannot list its sagas, so the restore may leave sagas half done if they began "
-                'after the backup. Audit its data as described under "Custom participants" in `outlast help BACKUP`',
+                'after the backup. Copy its records now, and audit them: see "Custom participants" in '
+                "`outlast help BACKUP`",
                 name,
             )
 
@@ -308,7 +309,7 @@ class Inquiry:
                 continue
             if entry.goes_on and entry.hazard:
                 _log.warning(
-                    "%s continues, but an excluded participant may have compensated one of its steps", entry.gid
+                    "%s continues, but an excluded participant may have compensated or forgotten a step", entry.gid
                 )
                 continue
             if entry.goes_on:

@@ -58,10 +58,14 @@ def decide_saga(
     hazard = decision is None and any(
         answers[branch.participant] is None and branch.vote is not _DONE for branch in branches.values()
     )
+    excluded = [name for name, answer in answers.items() if not _reports_steps(answer)]
     if hazard:
         decision, reason = Decision.ABORT, f"not known to be done everywhere, because {EXCLUDED}"
+    elif decision is None and any(answers[name] is not None for name in excluded):
+        # A participant that is running answers repeated steps from its records, but it may have deleted them.
+        hazard = True
     elif txn.decision is None and decision is not Decision.ABORT:
-        hazard = _may_have_been_cancelled(txn, steps, [name for name, answer in answers.items() if answer is None])
+        hazard = _may_have_been_cancelled(txn, steps, excluded)
     votes = _votes(txn, steps, decision, ended=ended)
     if decision is None or txn.decision is not None:
         return Reconciled(gid=txn.gid, votes=votes, goes_on=True, hazard=hazard)
@@ -81,11 +85,11 @@ def _may_have_been_cancelled(txn: Transaction, steps: Mapping[str, RecordedStep]
 
 
 def _unheard(answers: Mapping[str, ParticipantRecords | None], without: AbstractSet[str]) -> tuple[str, ...]:
-    return tuple(
-        name
-        for name, answer in answers.items()
-        if name not in without and (answer is None or not (answer.tells_steps or answer.steps))
-    )
+    return tuple(name for name, answer in answers.items() if name not in without and not _reports_steps(answer))
+
+
+def _reports_steps(answer: ParticipantRecords | None) -> bool:
+    return answer is not None and bool(answer.tells_steps or answer.steps)
 
 
 def _decision(

@@ -265,6 +265,7 @@ def test_an_abort_without_an_excluded_participant_says_so():
     assert "participants were excluded" in decide_unseen_saga(GID, {**told_of(), "gone": None}, {"gone"}).reason
 
 
+@pytest.mark.parametrize("unreported", [None, Said(can_tell=False, tells_steps=False)], ids=["down", "custom"])
 @pytest.mark.parametrize(
     ("excluded", "credit", "decision", "hazard"),
     [
@@ -275,7 +276,7 @@ def test_an_abort_without_an_excluded_participant_says_so():
     ],
 )
 def test_a_saga_is_a_hazard_if_an_excluded_participant_may_have_compensated_its_step(
-    excluded, credit, decision, hazard
+    excluded, credit, decision, hazard, unreported
 ):
     plans = tuple(
         BranchPlan(name=name, participant=name, payload=b"1", kind=STEP, after=after)
@@ -285,7 +286,7 @@ def test_a_saga_is_a_hazard_if_an_excluded_participant_may_have_compensated_its_
     copy = RULES.evolve(None, Begun(gid=GID, protocol="saga", branches=plans, timeout_ms=1000), header)
     copy = RULES.evolve(copy, Progressed(gid=GID, votes=(BranchVote(branch="debit", vote=VoteKind.DONE),)), header)
     told = {
-        "debit": None if excluded else Said(steps=(RecordedStep(name="debit", state="done"),)),
+        "debit": unreported if excluded else Said(steps=(RecordedStep(name="debit", state="done"),)),
         "credit": Said(steps=(RecordedStep(name="credit", state=credit),) if credit else ()),
     }
     found = decide_saga(copy, told, {"debit"} if excluded else set())
