@@ -151,8 +151,11 @@ def parts_of(file: Path) -> Iterator[bytes]:
 
 def document(file: Path, header: CopyHeader, size: int) -> dict[str, Any]:
     """The JSON description of a backup."""
-    made_at = datetime.fromtimestamp(header.made_at / 1000, UTC).isoformat(timespec="milliseconds")
-    return {**header.to_plain(), "made_at": made_at.replace("+00:00", "Z"), "file": str(file), "bytes": size}
+    return {**header.to_plain(), "made_at": _made_at(header), "file": str(file), "bytes": size}
+
+
+def _made_at(header: CopyHeader) -> str:
+    return datetime.fromtimestamp(header.made_at / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _show(arguments: argparse.Namespace, file: Path, header: CopyHeader, size: int) -> None:
@@ -172,6 +175,11 @@ def _show(arguments: argparse.Namespace, file: Path, header: CopyHeader, size: i
 
 _QUIET_S: Final = 5.0
 """How long a reconciliation may take before the command names the participants that it is waiting for."""
+
+_LOST_REGISTRATIONS: Final = (
+    "the backup was taken at {made_at}. Participants and subscriptions that were added since then are lost, unless you "
+    "have registered them with the new cluster"
+)
 
 _LOST_KEYS: Final = (
     "idempotency keys that were first used after the backup are lost. If a client retries a request with such a key, "
@@ -239,6 +247,7 @@ async def _restore(arguments: argparse.Namespace, caller: Caller, header: CopyHe
         file=sys.stderr if arguments.json else sys.stdout,
         flush=True,
     )
+    complain(_LOST_REGISTRATIONS.format(made_at=_made_at(header)), OK)
     complain(_LOST_KEYS, OK)
     found = await await_reconciliation(caller, min(arguments.wait, _QUIET_S))
     if found["open"] and arguments.wait > _QUIET_S:

@@ -328,8 +328,9 @@ def _gave_up(
         which = "an earlier attempt" if is_earlier else "one of its attempts"
         text = f"{what}; the request's outcome is unknown, because {which} may have taken effect"
         return OutcomeUnknown(text, code=code, status=status, key=key, gid=gid)
+    text = f"{what.removesuffix('; nothing was done')}; nothing was done"  # the node may have said so already
     if answer is not None and status == 429:
         retry_after_s = answer.retry_after_s if answer.retry_after_s is not None else BACKOFF_MAX_S
-        return Overloaded(f"{what}; nothing was done", code=code, status=status, retry_after_s=retry_after_s)
+        return Overloaded(text, code=code, status=status, retry_after_s=retry_after_s)
     kind = NotKnownYet if code == "not_known_yet" else Unavailable
-    return kind(f"{what}; nothing was done", code=code, status=status)
+    return kind(text, code=code, status=status)

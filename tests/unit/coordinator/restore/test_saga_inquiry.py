@@ -397,7 +397,9 @@ async def test_a_restore_warns_of_a_participant_that_may_hide_sagas(tmp_path, sc
     async with Shopping(shops) as life:
         assert await asyncio.to_thread(main, ["restore", str(file), "--url", life.node.url]) == 0
         assert (await life.status()).get("unlisted_sagas") == (["c"] if does_steps else None)
-    assert ("warning: participant c cannot list its sagas" in capsys.readouterr().err) == does_steps
+    warnings = capsys.readouterr().err
+    assert "subscriptions that were added since then are lost" in warnings
+    assert ("warning: participant c cannot list its sagas" in warnings) == does_steps
     assert caplog.text.count("ALARM: participant c cannot list its sagas") == does_steps
 
 
