@@ -502,8 +502,10 @@ class Requests:
 
     # -------------------------------------------------------------------------------------------- reading
 
-    async def outcome(self, gid: str) -> Decision:
+    async def outcome(self, gid: str, *, has_branch: bool = False) -> Decision:
         """The outcome of `gid`, for a participant in doubt; a leader decides it if it never began.
+
+        has_branch: the caller says that it holds a prepared branch of `gid`.
 
         Raises `NotKnownYet`, `Gone`, `NotFound`, `NotLeader` (another node may know).
         """
@@ -515,6 +517,9 @@ class Requests:
             knowledge = self._ledger.knowledge(gid)
         self._driver.wake_participants(gid)
         match knowledge:
+            case Knowledge.COMMITTED | Knowledge.ABORTED if has_branch and self._ledger.is_unused:
+                # The branch can only come from an earlier cluster with this name, even if this one has reused its gid.
+                raise NotFound(f"{gid} is unknown: this cluster has never had a transaction with a branch")
             case Knowledge.COMMITTED:
                 return Decision.COMMIT
             case Knowledge.ABORTED if self._ledger.is_fresh:

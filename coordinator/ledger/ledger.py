@@ -419,6 +419,7 @@ class Ledger(LedgerState):
             self.participants, self.keys, self._table = made.participants, made.keys, made._table
             self.unfinished, self.kept = made.unfinished, made.kept
             self.restored, self.time, self.outlines, self.past = made.restored, made.time, made.outlines, made.past
+            self._may_have_had_branches = not made.is_fresh
             if self.on_restored is not None:
                 self.on_restored()
             return replaced
@@ -500,4 +501,5 @@ class Ledger(LedgerState):
         copy.unfinished, copy._table, copy.kept = dict(self.unfinished), self._table.copy(), set(self.kept)
         copy.restored, copy.time, copy._expected = self.restored.fork(), self.time.copy(), self._expected
         copy.outlines, copy.past = self.outlines.copy(), self.past.copy()
+        copy._may_have_had_branches = self._may_have_had_branches
         return copy

@@ -64,11 +64,14 @@ class LedgerState:
         """The history of transactions that have left the table. It is only for display."""
         self.restored = Restored()
         self.time = LogTime()
+        self._may_have_had_branches = False
 
     # -------------------------------------------------------------------------------------------- storing
 
     def store(self, number: int, txn: Transaction) -> None:
         """Replace what is stored under this number."""
+        if not self._may_have_had_branches:
+            self._may_have_had_branches = bool(txn.branches or txn.named)
         if txn.kept:
             self.kept.add(number)
         elif self.kept:
@@ -131,6 +134,14 @@ class LedgerState:
     def is_fresh(self) -> bool:
         """Whether the cluster has never had a transaction. Only then can a backup be restored into it."""
         return not len(self._table) and self.floor < 0 and self.lost is None and not self.epoch_base
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether no participant can have worked for this cluster, because no transaction has had a branch.
+
+        Snapshots do not record this, so nodes may disagree, and no log entry may depend on it.
+        """
+        return not self._may_have_had_branches and not self.epoch_base
 
     # -------------------------------------------------------------------------------------------- reading
 

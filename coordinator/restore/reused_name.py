@@ -5,12 +5,12 @@ for a duplicate, and answer it from the earlier transaction's record without doi
 uses a participant in its epoch, it asks for the participant's records, and looks for something that this cluster cannot
 have sent:
 
-    the cluster has never had a transaction   any epoch, and any gid of this cluster's name
+    no transaction has had a branch yet       any epoch, and any gid of this cluster's name
     otherwise                                 a gid of the current epoch that the cluster has not issued yet
 
 Only gids of the current epoch can collide, and the next leader checks again. Both rules compare with the whole ledger,
 so they also hold for participants that share a database. No gid is issued for a refused transaction, so a new cluster
-stays empty, and reaches the same conclusion after a restart.
+stays unused, and reaches the same conclusion after a restart.
 
 A participant that does not respond is used unchecked, because it may be down when a transaction is submitted.
 
@@ -129,7 +129,7 @@ class NameCheck:
         if epoch is None or (self._is_restored and not self._ledger.epoch_base):
             return  # a cluster that is waiting for its backup refuses the transaction anyway
         checks = self._not_passed(names, epoch)
-        if self._ledger.is_fresh:
+        if self._ledger.is_unused:
             # A transaction at any participant would take a gid that an in-doubt branch elsewhere may ask about.
             checks |= self._not_passed([name for name, each in self._checks.items() if each.evidence], epoch)
         if not checks:
@@ -207,8 +207,8 @@ class NameCheck:
     def _evidence(self, body: dict[str, Any]) -> str | None:
         """Describe what a response contains that this cluster has not sent, if anything. Raises `NoAnswer`."""
         ledger, epoch = self._ledger, whole(body.get("epoch")) or 0
-        if ledger.is_fresh and epoch > 0:
-            return f"it has seen epoch {epoch}, but this cluster has never had a transaction"
+        if ledger.is_unused and epoch > 0:
+            return f"it has seen epoch {epoch}, but this cluster has never had a transaction with a branch"
         if epoch > ledger.epoch:
             return None  # the participant rejects all work of this epoch, and `delivery.py` reports why
         ended, floor = body.get("ended"), body.get("floor")
@@ -219,7 +219,7 @@ class NameCheck:
         for text in texts:
             gid = ledger.own_gid(text) if isinstance(text, str) else None
             if gid is not None and (
-                ledger.is_fresh or (gid.epoch == ledger.epoch and gid.number >= self._next_number())
+                ledger.is_unused or (gid.epoch == ledger.epoch and gid.number >= self._next_number())
             ):
                 return f"it knows the transaction {gid}, which this cluster has never begun"
         return None

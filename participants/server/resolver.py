@@ -47,7 +47,7 @@ from outlast.coordinator.protocol.messages import (
 )
 from outlast.coordinator.reading.addresses import why_unanswered
 from outlast.coordinator.reading.json_text import Malformed, json_value
-from outlast.coordinator.wire import CLUSTER_HEADER
+from outlast.coordinator.wire import CLUSTER_HEADER, IN_DOUBT_HEADER
 
 from ..manager import BranchId, Envelope, InDoubt, Unavailable
 from ..settings import ServerSettings
@@ -408,7 +408,8 @@ async def _query_outcome(
 
     Only a 404 names the cluster, and older versions do not name it at all.
     """
-    async with session.get(f"{url}/v1/outcomes/{gid}", allow_redirects=False) as response:
+    headers = {IN_DOUBT_HEADER: "true"}
+    async with session.get(f"{url}/v1/outcomes/{gid}", headers=headers, allow_redirects=False) as response:
         raw = await limited_body(response, _ANSWER_LIMIT_BYTES)
         pause = response.headers.get("Retry-After", "")
         retry_after = float(pause) if pause.isascii() and pause.isdigit() else None

@@ -16,7 +16,7 @@ from ...protocol.entries import Decided
 from ...protocol.registry import PROTOCOLS
 from ...protocol.transaction import NOTHING_HEARD, Decision, Transaction
 from ...reading.json_text import json_answer, json_bytes
-from ...wire import CLUSTER_HEADER
+from ...wire import CLUSTER_HEADER, IN_DOUBT_HEADER
 from .. import rendering
 from ..exchange import KEY_HEADER, HttpResponse, Request, Route, answer, in_json, refusal
 from ..parsing import requests as parsing
@@ -356,17 +356,18 @@ class Transactions(RouteGroup):
 
     async def _outcome(self, request: Request) -> HttpResponse:
         gid = request.parts["gid"]
+        in_doubt = {IN_DOUBT_HEADER: "true"} if request.headers.get(IN_DOUBT_HEADER) == "true" else {}
 
         async def here() -> HttpResponse:
             try:
-                decision = await self._requests.outcome(gid)
+                decision = await self._requests.outcome(gid, has_branch=bool(in_doubt))
             except NotFound as error:
                 return refusal(error, {CLUSTER_HEADER: self._config.cluster})
             if request.caller.role is Role.CLIENT and (txn := self._ledger.get(gid)) is not None:
                 require_participants(request.caller, [branch.participant for branch in txn.branches])
             return answer({"outcome": "committed" if decision is Decision.COMMIT else "aborted"})
 
-        return await self._relay.run(request, here, wait_s=self._config.timing.proposal_timeout_s)
+        return await self._relay.run(request, here, extra=in_doubt.copy, wait_s=self._config.timing.proposal_timeout_s)
 
     def _transaction(self, txn: Transaction, *, status: int = 200, waiting: bool = False) -> HttpResponse:
         shown = self._ledger.time.shown(txn)

@@ -157,7 +157,7 @@ async function preparedBranches() {
 
 /** Asks the configured nodes about branches that have received no decision (rules 16 and 17). */
 async function resolveInDoubt() {
-  const headers = NODE_TOKEN ? { Authorization: `Bearer ${NODE_TOKEN}` } : {};
+  const headers = { "Outlast-In-Doubt": "true", ...(NODE_TOKEN && { Authorization: `Bearer ${NODE_TOKEN}` }) };
   for (const branch of await preparedBranches()) {
     if (Date.now() / 1000 - branch.prepared_at < IN_DOUBT_AFTER_S) continue;
     for (const node of NODES.split(",").filter(Boolean)) {

@@ -11,13 +11,14 @@ import pytest
 
 from outlast.coordinator.errors import NotLeader
 from outlast.coordinator.levels import NEWEST
-from outlast.coordinator.protocol.messages import Abort, Stamp
+from outlast.coordinator.protocol.messages import Abort, Prepare, Stamp
 from outlast.coordinator.restore import changed_database, reused_name
 from outlast.participants.manager import Envelope
 from outlast.participants.null import NullManager
 from outlast.participants.operations import Operations
 from outlast.participants.per_branch import PerBranchManager
 from outlast.participants.server import start
+from outlast.participants.server.resolver import _query_outcome
 from outlast.participants.sqlite import SqliteManager
 from tests.support.nodes import QUICK, configs, running
 from tests.support.participants import HANG_UP_TURNS, ScriptedParticipant, hang, honest, http
@@ -86,6 +87,31 @@ async def test_a_new_cluster_refuses_the_participant_of_an_earlier_one(caplog):
 
             await node.register("a", unused)
             assert await commits(node, "a")
+
+
+@pytest.mark.parametrize("is_registered", [False, True])
+async def test_a_transaction_without_branches_does_not_decide_the_branch_of_an_earlier_cluster(is_registered):
+    """An application begins a transaction, fails to enlist the participant, and aborts. That reuses a gid."""
+    manager = NullManager()
+    async with served(manager) as url, cluster(**({"a": url} if is_registered else {})) as node:
+        await manager.handle([Envelope(Prepare(gid="test-1-0", branch="a", payload=b"null"), Stamp(epoch=1))])
+        assert (await node.call("POST", "/v1/transactions/begin", {})).json["gid"] == "test-1-0"
+        assert (await node.call("POST", "/v1/transactions/test-1-0/branches", {"participant": "a"})).status >= 400
+        assert (await node.call("POST", "/v1/transactions/test-1-0/abort")).json["decision"] == "abort"
+
+        assert (await node.call("GET", "/v1/outcomes/test-1-0")).json == {"outcome": "aborted"}
+        status, _, outcome, _ = await _query_outcome(node.session, node.url, "test-1-0")
+        assert (status, outcome) == (404, None)
+        await node.register("a", url)
+        assert (await node.submit("a")).code == REUSED
+
+
+async def test_a_participant_learns_the_abort_of_a_first_transaction_that_has_enlisted_it():
+    async with served(NullManager()) as url, cluster(a=url) as node:
+        gid = (await node.call("POST", "/v1/transactions/begin", {})).json["gid"]
+        assert (await node.call("POST", f"/v1/transactions/{gid}/branches", {"participant": "a"})).status == 200
+        await node.call("POST", f"/v1/transactions/{gid}/abort")
+        assert (await _query_outcome(node.session, node.url, gid))[2] is Abort
 
 
 async def test_a_participant_that_registers_late_is_refused_alone():
