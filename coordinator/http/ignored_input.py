@@ -32,7 +32,7 @@ class IgnoredInput:
     def __init__(self, head: Head) -> None:
         self._parameters: list[str] = []
         self._keys: list[str] = []
-        # Reads reject unknown parameters, and the node that forwarded a request has already looked at it.
+        # Reads have query parameters of their own. A forwarded request was checked by the node that received it.
         if head.method in ("GET", "HEAD") or PASSED_ON in head.headers:
             return
         self._parameters = list(dict.fromkeys(head.url.query))
