@@ -495,7 +495,7 @@ class Requests:
         require_whole(txn)
         if txn.acknowledged_at is None:
             raise Conflict(
-                f"{gid} is not marked as manually resolved or incomplete, so there is nothing to acknowledge",
+                f"{gid} has no heuristic outcome, so there is nothing to acknowledge",
                 code="not_resolved",
             )
         return txn

@@ -348,7 +348,8 @@ class Resolver:
         if held is not None and not doubt.alarmed:
             doubt.alarmed = True
             _log.error(
-                "ALARM: branch %s of %s is prepared, and the coordinator at %s %s; it stays in doubt",
+                "ALARM: branch %s of %s is prepared, and the coordinator at %s %s; it stays in doubt. If the nodes "
+                "have lost their data, read `outlast help BACKUP` before you resolve the branch manually",
                 key.branch,
                 key.gid,
                 coordinator.url,
