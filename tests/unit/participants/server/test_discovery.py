@@ -71,9 +71,9 @@ async def test_branches_are_resolved_and_events_are_sent_after_the_only_configur
         await eventually(lambda: nodes[0].node.driver.leading)
         await nodes[0].register("orders", orders.url)
         stack.push_async_callback((await serve(nodes[0], "stock", listener.manager)).stop)
-        # A cluster that has never had a transaction presumes no aborts, because it may have lost its data.
-        begun = await nodes[0].call("POST", "/v1/transactions/begin", {"timeout_s": 300})
-        assert begun.json["state"] == "active"
+        # A cluster that has never had a branch presumes no aborts, because it may have lost its data.
+        begun = await nodes[0].call("POST", "/v1/transactions/begin", {"timeout_s": 300, "participants": ["stock"]})
+        assert begun.json["named"] == ["stock"]
         vote = await orders.send(Prepare(gid=f"test-{epoch}-900", branch="b", payload=b'{"op":"put"}'))
         assert isinstance(vote, Prepared)
         await orders.shows(prepared=0)
