@@ -25,7 +25,7 @@ _COMES_FIRST: Final = re.compile(
     r"\s*set\s+(?:(?:local\s+|session\s+)?transaction_(?:isolation|read_only|deferrable)|transaction)\b", re.IGNORECASE
 )
 _ISOLATION_LEVEL: Final = re.compile(r"read\s+(?:un)?committed|repeatable\s+read|serializable", re.IGNORECASE)
-_LOCK_TABLE: Final = re.compile(r"(?:^|;)\s*lock\s", re.MULTILINE)
+_LOCK_TABLE: Final = re.compile(r'(?:^|;|\*/|\b(?:begin|then|else|loop)\s)\s*lock[\s"]', re.MULTILINE)
 _CHANGED: Final = re.compile(r"(?:INSERT \d+|UPDATE|DELETE|MERGE|COPY) [1-9]")
 
 
@@ -167,6 +167,14 @@ class PostgresBranch(Publishes):
         """For adapters: asyncpg's own connection, on which `query` is about to run. It must not concern savepoints."""
         return self._live_connection() if query is None else self._usable(query)
 
+    def note_side_effects(self, query: str) -> None:
+        """For adapters: records whether `query` may take explicit locks, or leave state on the connection."""
+        text = query.lower()
+        if "advisory_lock" in text or "prepare " in text or "deallocate" in text:
+            self.leaves = True
+        if "lock" in text and ("advisory_xact_lock" in text or _LOCK_TABLE.search(text)):
+            self.locks = True
+
     def end(self) -> None:
         """Invalidates the branch after its operation has returned."""
         self._over = self.ended = True
@@ -199,9 +207,5 @@ class PostgresBranch(Publishes):
     def _usable(self, query: str) -> Any:
         connection = self._live_connection()
         self._unused = False
-        text = query.lower()
-        if "advisory_lock" in text or "prepare " in text or "deallocate" in text:
-            self.leaves = True
-        if "lock" in text and ("advisory_xact_lock" in text or _LOCK_TABLE.search(text)):
-            self.locks = True
+        self.note_side_effects(query)
         return connection

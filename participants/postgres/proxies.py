@@ -1,4 +1,4 @@
-"""Proxies for the asyncpg objects that a branch hands out, so that savepoints set through them cover events too."""
+"""Proxies for the asyncpg objects that a branch hands out, so that it sees their savepoints and locks."""
 
 from collections.abc import Callable
 from functools import partial
@@ -9,7 +9,7 @@ from asyncpg.connection import _ConnectionProxy
 from ..calls.write_recording import note_statement, note_write
 from .savepoints import Savepoints, mentions_savepoints
 
-_RUN_SQL: Final = frozenset({"execute", "executemany", "fetch", "fetchmany", "fetchrow", "fetchval"})
+_RUN_SQL: Final = frozenset({"copy_from_query", "execute", "executemany", "fetch", "fetchmany", "fetchrow", "fetchval"})
 _COPY_IN: Final = frozenset({"copy_records_to_table", "copy_to_table"})
 _CHANGE_CODECS: Final = frozenset({"set_builtin_type_codec", "set_type_codec"})
 
@@ -34,7 +34,13 @@ class ConnectionProxy(_ConnectionProxy):  # type: ignore[misc]  # asyncpg has no
 
     async def prepare(self, query: str, **options: Any) -> Any:
         """Prepare a statement as asyncpg does, and track the savepoints that running it sets or rolls back."""
+        self._branch.note_side_effects(query)
         return watched(await self._target.prepare(query, **options), self._savepoints)
+
+    def cursor(self, query: str, *arguments: Any, **options: Any) -> Any:
+        """Returns asyncpg's cursor factory for `query`."""
+        self._branch.note_side_effects(query)
+        return self._target.cursor(query, *arguments, **options)
 
     def transaction(self, *, isolation: str | None = None, readonly: bool = False, deferrable: bool = False) -> Any:
         """Returns a block that sets a savepoint, as asyncpg does inside a transaction."""
@@ -44,6 +50,7 @@ class ConnectionProxy(_ConnectionProxy):  # type: ignore[misc]  # asyncpg has no
 
     def _run(self, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         query = arguments[0] if arguments else options.get("query", options.get("command", ""))
+        self._branch.note_side_effects(query)
         # The coroutine may run later in a task of its own, which has the same blocks around it.
         note_statement(self._branch, query)
         return self._savepoints.run(query, method, *arguments, **options)
