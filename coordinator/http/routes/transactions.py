@@ -409,7 +409,7 @@ def _header(request: Request, name: str) -> str | None:
 def _refuses_in_query(request: Request) -> bool:
     """Whether the query string, which is otherwise ignored, says that the step is refused."""
     return any(
-        name.lower() in ("refuse", "refused") and value not in ("false", "null")
+        name.lower() in ("refuse", "refused") and value.lower() not in ("false", "0", "null", "none")
         for name, value in request.query.items()
     )
 

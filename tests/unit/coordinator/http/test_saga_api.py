@@ -168,7 +168,8 @@ async def test_a_refusal_in_the_query_string_does_not_approve_the_step(shop, scr
         assert (reply.status, reply.code) == (422, "misplaced_field")
         assert "send the refusal in the body" in reply.json["detail"]
     assert await is_waiting()
-    assert (await shop.call("POST", f"{path}refused=false")).status == 200
+    for no_refusal in ("false", "False", "0", "null", "None"):
+        assert (await shop.call("POST", f"{path}refused={no_refusal}")).status == 200
     assert (await shop.show(gid))["decision"] == "commit"
 
 
