@@ -3,9 +3,11 @@
 The `read_*` functions raise KeyError, TypeError, ValueError or AttributeError if the JSON is not a node's response.
 """
 
+import logging
+import sys
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from ..protocol.transaction import Decision, State
@@ -15,6 +17,8 @@ from .errors import TransactionAborted
 
 if TYPE_CHECKING:
     from .saga import TypedStep
+
+_log = logging.getLogger(__name__)
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
@@ -139,6 +143,13 @@ class TransactionResult:
     named: tuple[str, ...] = ()
     tries_left: int = 0
 
+    def __bool__(self) -> bool:
+        """Always true, because programs use `if txn` to test for None. Others mean `txn.committed`, so this warns."""
+        if self.aborted:
+            caller = sys._getframe(1)  # noqa: SLF001  # the documented way to find the caller
+            _warn_of_truth_test(caller.f_code.co_filename, caller.f_lineno)
+        return True
+
     @property
     def committed(self) -> bool:
         """Whether the decision is to commit. Participants that have not received it yet will."""
@@ -187,6 +198,16 @@ class TransactionResult:
         if self.aborted:
             raise TransactionAborted(self)
         return self
+
+
+@lru_cache(maxsize=256)  # once for each line of the application
+def _warn_of_truth_test(file: str, line: int) -> None:
+    _log.warning(
+        "%s:%s uses an aborted transaction as a condition, which is always true. Test `txn.committed` for success, or "
+        "`txn is not None` for existence",
+        file,
+        line,
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

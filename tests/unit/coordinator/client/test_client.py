@@ -756,6 +756,18 @@ async def test_a_call_survives_the_leaders_death(null: Server, monkeypatch: pyte
         assert client._calls._nodes.first == nodes[1].url
 
 
+async def test_using_an_aborted_result_as_a_condition_logs_one_warning(caplog) -> None:
+    async with scripted_nodes(each(OK)) as nodes, nodes.client() as client:
+        committed = await client.submit([Branch("stock")])
+    assert committed
+    assert not caplog.records
+    for _ in range(2):
+        assert dataclasses.replace(committed, decision=Decision.ABORT), "earlier releases are true as well"
+    (message,) = caplog.messages
+    assert message.startswith(__file__)
+    assert "Test `txn.committed` for success" in message
+
+
 async def test_results_can_be_compared_and_shown() -> None:
     async with scripted_nodes(each(OK)) as nodes, nodes.client(token=TOKEN) as client:
         one = await client.submit([Branch("stock")], key="k")
