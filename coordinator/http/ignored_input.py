@@ -2,6 +2,8 @@
 
 Such requests are still carried out, because a gateway may add query parameters and headers of its own, and earlier
 releases accept them. The warnings name no values, which may be secrets.
+
+The exception is a refusal in the query string. Ignoring it would approve the step, so that request is rejected.
 """
 
 import logging
@@ -24,6 +26,20 @@ _KEYED_PATHS: Final = ("/v1/transactions", "/v1/transactions/begin")
 _KEY_LIKE: Final = re.compile("dempot|^key$", re.IGNORECASE)
 _NAMES_MAX: Final = 5
 _NAME_LENGTH_MAX: Final = 40
+
+_REFUSING: Final = re.compile("refuse|refused|reject|rejected|decline|declined|deny|denied|abort|cancel", re.IGNORECASE)
+_APPROVING: Final = re.compile("approve|approved|accept|accepted", re.IGNORECASE)
+_DECIDING: Final = re.compile("action|answer|decision|outcome|status", re.IGNORECASE)
+
+
+def expresses_refusal(query: MultiMapping[str]) -> bool:
+    """Whether a query string tries to refuse a step, as in `?refused=late`, `?approved=false` or `?action=reject`."""
+    return any(
+        (_REFUSING.fullmatch(name) and value.lower() not in ("false", "0", "null", "none"))
+        or (_APPROVING.fullmatch(name) and value.lower() in ("false", "0", "no"))
+        or (_DECIDING.fullmatch(name) and _REFUSING.fullmatch(value))
+        for name, value in query.items()
+    )
 
 
 class IgnoredInput:

@@ -19,6 +19,7 @@ from ...reading.json_text import json_answer, json_bytes
 from ...wire import CLUSTER_HEADER, IN_DOUBT_HEADER
 from .. import rendering
 from ..exchange import KEY_HEADER, HttpResponse, Request, Route, answer, in_json, refusal
+from ..ignored_input import expresses_refusal
 from ..parsing import requests as parsing
 from ..permissions import require_event, require_own_transaction, require_participants
 from ..redirects import RedirectWarnings
@@ -146,7 +147,7 @@ class Transactions(RouteGroup):
     async def _complete(self, request: Request) -> HttpResponse:
         gid, branch = request.parts["gid"], request.parts["branch"]
         result, refused = await self._read(request, parsing.completion)
-        if refused is None and _refuses_in_query(request):
+        if refused is None and expresses_refusal(request.query):
             raise Unprocessable(
                 'send the refusal in the body, as {"refused": "REASON"}, not in the query string; nothing was done',
                 code="misplaced_field",
@@ -404,14 +405,6 @@ def _header(request: Request, name: str) -> str | None:
     if len(values) > 1:
         raise BadRequest(f"{name} is given twice")
     return values[0] if values else None
-
-
-def _refuses_in_query(request: Request) -> bool:
-    """Whether the query string, which is otherwise ignored, says that the step is refused."""
-    return any(
-        name.lower() in ("refuse", "refused") and value.lower() not in ("false", "0", "null", "none")
-        for name, value in request.query.items()
-    )
 
 
 def _advice(key: str | None) -> str:

@@ -163,13 +163,15 @@ async def test_a_refusal_in_the_query_string_does_not_approve_the_step(shop, scr
 
     await eventually(is_waiting)
     path = (await shop.call("POST", f"{step}/address")).json["path"] + "&" if is_signed else f"{step}/complete?"
-    for refusal in ("refused=too+late", "refused=", "refused", "Refuse=no"):
+    guesses = ("rejected=true", "approved=False", "decision=abort", "action=decline")
+    for refusal in ("refused=too+late", "refused=", "refused", "Refuse=no", *guesses):
         reply = await shop.call("POST", path + refusal)
         assert (reply.status, reply.code) == (422, "misplaced_field")
         assert "send the refusal in the body" in reply.json["detail"]
     assert await is_waiting()
     for no_refusal in ("false", "False", "0", "null", "None"):
         assert (await shop.call("POST", f"{path}refused={no_refusal}")).status == 200
+    assert (await shop.call("POST", f"{path}approved=true&action=approve&utm_campaign=cancel")).status == 200
     assert (await shop.show(gid))["decision"] == "commit"
 
 
