@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from outlast.coordinator.config import NodeConfig
 from outlast.coordinator.reading.environment import variable
 from outlast.coordinator.telemetry.printing import say
 from outlast.participants.cli.argument_types import a_port
@@ -36,6 +37,11 @@ from .options import (
 from .terminal import FAILED, INTERRUPTED, OK, complain, print_json, table
 
 _SHOP: Final = ("inventory", "payments", "orders")
+_AWAITS_BACKUP: Final = "the nodes are empty, and accept no transactions until you run `outlast restore FILE`"
+_DATA_MISSING: Final = (
+    "warning: this cluster has been started before, but none of its nodes has any data. It may issue old transaction "
+    'IDs again. Before you submit a transaction, read "Starting without the data" in `outlast help BACKUP`'
+)
 _LOOK_S: Final = 0.3
 _ELECTED_S: Final = 10.0
 """How long `outlast kill leader` waits for a leader, since the previous one may just have been killed."""
@@ -112,17 +118,21 @@ def up(arguments: argparse.Namespace) -> int:
 
 async def _up(arguments: argparse.Namespace) -> int:
     data: Path = arguments.data
-    nodes = arguments.nodes or len(read_layout(data)) or 3
+    configs = read_layout(data)
+    nodes = arguments.nodes or len(configs) or 3
+    is_emptied = bool(configs) and read_running(data) is not None and not any(map(_has_log, configs))
     cluster = LocalCluster(data, nodes=nodes, port=arguments.port, tls=arguments.tls, detached=arguments.detach)
     if not arguments.json:
         say(f"starting {nodes} node{'s' * (nodes > 1)} in {data} ...")
     async with cluster:
+        if is_emptied:
+            complain(_AWAITS_BACKUP if configs[0].generation > 1 else _DATA_MISSING, OK)
         if arguments.shop:
             await _start_shop(cluster, arguments.port, detached=arguments.detach)
         if arguments.detach:
             await cluster.wait_for_leader()
             cluster.leave()
-        await _announce(cluster, arguments)
+        await _announce(cluster, arguments, with_examples=not is_emptied)
         if arguments.detach:
             started = {*cluster.nodes, *(_SHOP if arguments.shop else ())}
             _report_exits(started - _alive(cluster), data)
@@ -133,6 +143,10 @@ async def _up(arguments: argparse.Namespace) -> int:
             # Ctrl-C is the normal way to end this command, so it succeeds. Leaving the context stops everything.
             say("\nstopping", on_stderr=True)
     return OK
+
+
+def _has_log(config: NodeConfig) -> bool:
+    return any((config.data / "log").glob("*"))
 
 
 async def _start_shop(cluster: LocalCluster, port: int | None, *, detached: bool) -> None:
@@ -168,7 +182,7 @@ async def _start_shop(cluster: LocalCluster, port: int | None, *, detached: bool
         await tell_of_move(name, former_url, ca=cluster.ca)
 
 
-async def _announce(cluster: LocalCluster, arguments: argparse.Namespace) -> None:
+async def _announce(cluster: LocalCluster, arguments: argparse.Namespace, *, with_examples: bool) -> None:
     leader = await cluster.wait_for_leader()
     if arguments.json:
         running = read_running(cluster.data)
@@ -183,6 +197,13 @@ async def _announce(cluster: LocalCluster, arguments: argparse.Namespace) -> Non
     print(f"\nWeb UI: {leader.url}/")
     if cluster.token is not None:
         print(f"  the web UI asks for the token in {cluster.token_file or 'node.toml'}")
+    if with_examples:
+        _print_examples(cluster, leader, arguments)
+    if not arguments.detach:
+        print("\nPress Ctrl-C to stop the cluster; its data is kept.", flush=True)
+
+
+def _print_examples(cluster: LocalCluster, leader: Leader, arguments: argparse.Namespace) -> None:
     where = _where(arguments.data)
     print("\nTry it" + ("" if arguments.detach else ", in another shell") + ":")
     if arguments.shop:
@@ -196,8 +217,6 @@ async def _announce(cluster: LocalCluster, arguments: argparse.Namespace) -> Non
     print(f"  outlast kill leader{where} && outlast status{where}")
     if arguments.detach:
         print(f"  outlast down{where}")
-    else:
-        print("\nPress Ctrl-C to stop the cluster; its data is kept.", flush=True)
 
 
 def _where(data: Path) -> str:

@@ -321,6 +321,31 @@ def test_up_detached_kill_start_down(tmp_path: Path) -> None:
     assert "no node is running" in outlast("status", "--data", data, status=1).stderr
 
 
+def test_up_says_that_the_data_is_missing_instead_of_suggesting_a_transaction(tmp_path: Path) -> None:
+    data = tmp_path / "c"
+
+    def output_of_up() -> str:
+        try:
+            done = outlast("up", "--nodes", 1, "--detach", "--data", data)
+            return done.stdout + done.stderr
+        finally:
+            outlast("down", "--data", data)
+
+    for output in (output_of_up(), output_of_up()):
+        assert "Try it" in output
+        assert "warning" not in output
+
+    (data / "n1" / "data").rename(tmp_path / "lost")
+    output = output_of_up()
+    assert "none of its nodes has any data" in output
+    assert "Try it" not in output
+
+    (data / "n1" / "data").rename(tmp_path / "empty")
+    config = data / "n1" / "node.toml"
+    config.write_text("generation = 2\n" + config.read_text())
+    assert "until you run `outlast restore FILE`" in output_of_up()
+
+
 def test_a_closed_output_pipe_leaves_the_cluster_running(tmp_path: Path) -> None:
     """`outlast up --detach | head -1`."""
     data = tmp_path / "c"
