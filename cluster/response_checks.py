@@ -166,6 +166,7 @@ PARTICIPANTS: Final[Shape] = {
             "trouble": note,
             "down_since?": _word,
             "database_changed_at?": _word,
+            "cluster_name_reused?": note,
             "topics?": [printable],
         }
     ]

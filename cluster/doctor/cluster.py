@@ -266,6 +266,7 @@ def judge(facts: ClusterFacts, report: Report, *, limit_s: float) -> None:
     report.findings += _nodes(facts)
     report.findings += _participants(facts, limit_s)
     report.findings += mix_ups.changed_databases(facts.participants or (), facts.now)
+    report.findings += mix_ups.reused_names(facts.participants or ())
     for txn in facts.unfinished or ():
         flight = in_flight(txn, facts.now)
         report.in_flight.append(flight)

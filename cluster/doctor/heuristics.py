@@ -87,13 +87,13 @@ def _hazards(transactions: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
         code="heuristic_hazard",
         where=_where(transactions),
         what=(
-            "the data may be inconsistent: a restore aborted or resumed the transaction without hearing from an "
-            "excluded participant, which may have done or undone its part"
+            "the data may be inconsistent: a restore aborted or resumed the transaction although a participant was "
+            "excluded or may have deleted its records. That participant may have done or undone its part"
         ),
         todo=(
             "list these transactions with outlast tx list --heuristic. Check and correct the data of each one, and "
-            "then pass their gids to outlast tx acknowledge. Other transactions may be known only to the excluded "
-            "participant, so also audit your data for the whole time since the backup"
+            "then pass their gids to outlast tx acknowledge. Other transactions may be affected without being "
+            "listed, so also audit your data for the whole time since the backup"
         ),
         since=_first_decision(transactions),
         about=tuple(txn["gid"] for txn in transactions),

@@ -27,6 +27,22 @@ def changed_databases(registered: Iterable[Mapping[str, Any]], now: float) -> It
             )
 
 
+def reused_names(registered: Iterable[Mapping[str, Any]]) -> Iterator[Finding]:
+    """The findings about participants whose transactions the leader rejects with `cluster_name_reused`."""
+    for each in registered:
+        if explanation := each.get("cluster_name_reused"):
+            yield Finding(
+                severity=Severity.CRITICAL,
+                code="cluster_name_reused",
+                where=f"participant {each['name']}",
+                what=f"the leader rejects new transactions, because {explanation}",
+                todo=(
+                    "fix this problem first. Until then, do not end any prepared branch manually, because this "
+                    "cluster may show the outcome of a different transaction with the same gid"
+                ),
+            )
+
+
 def is_ahead(facts: ParticipantFacts, epoch: int | None) -> bool:
     """Whether the participant has heard from a higher epoch than the cluster's `epoch`."""
     return epoch is not None and facts.epoch > epoch
@@ -44,6 +60,7 @@ def higher_epoch(facts: ParticipantFacts, epoch: int | None) -> Iterator[Finding
                 f"{epoch}, so the participant rejects new work"
             ),
             todo=(
+                "if this cluster has lost its data, put it back or restore a backup (`outlast help BACKUP`). Otherwise "
                 "find the other cluster, and keep it away from this participant and its database; then raise this "
                 f"cluster's epoch by a restore with --above-epoch {facts.epoch}, or rename this cluster if it is the "
                 "new one (`outlast help ERRORS`)"

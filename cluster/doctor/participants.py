@@ -15,7 +15,7 @@ from ..http_client import ApiResponse, Caller, Unreachable, Unverified
 from ..response_checks import Shape, fits, note, printable
 from .causes import database_finding
 from .findings import Finding, Report, Severity, Unseen, finding
-from .prepared import GidStatus, PreparedBranch, TransactionStatus, status_of
+from .prepared import PreparedBranch, TransactionStatus, status_of
 from .prepared import judge as judge_branch
 
 _PATIENCE_S: Final = 5.0
@@ -197,9 +197,7 @@ def judge(
         status = status_of(gid, cluster, known)
         found = judge_branch(branch, status, limit_s=limit_s)
         if found is not None:
-            # No node sends a decision for an unknown transaction: the participant has to ask.
-            must_ask = status.kind is GidStatus.UNKNOWN
-            report.findings.append(replace(found, todo=cut_off.todo) if cut_off and must_ask else found)
+            report.findings.append(found)
     blockers = [each for each in facts.blockers if _is_old(each["since"], facts.now, limit_s)]
     report.findings += [_wanted(where, each, cluster) for each in blockers]
     unsent = [_kept(where, each) for each in facts.unsent if _is_old(each["since"], facts.now, limit_s)]

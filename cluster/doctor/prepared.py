@@ -88,8 +88,9 @@ def judge(branch: PreparedBranch, status: TransactionStatus, *, limit_s: float) 
         state = "keeps a reservation" if branch.age_s is None else f"has kept a reservation for {lasting(branch.age_s)}"
         holds = "; the reserved resources are unavailable to others, but no row is locked"
     too_long = "reserved_too_long" if branch.reserved else "prepared_too_long"
+    needs_operator = forgotten or status.kind is GidStatus.UNKNOWN
     return Finding(
-        severity=Severity.CRITICAL if branch.waiters or forgotten else Severity.WARNING,
+        severity=Severity.CRITICAL if branch.waiters or needs_operator else Severity.WARNING,
         code="prepared_forgotten" if forgotten else too_long,
         where=branch.where,
         what=f"{branch.name} {state}: {_says(branch, status)}{holds}{behind_it(branch.waiters)}",
@@ -150,8 +151,7 @@ def _says(branch: PreparedBranch, status: TransactionStatus) -> str:
         case GidStatus.IN_FLIGHT:
             return "the cluster has not decided yet"
         case GidStatus.UNKNOWN:
-            ended = "cancelled" if branch.reserved else "rolled back"
-            return f"the cluster does not know the transaction, so the branch must be {ended}"
+            return "the cluster does not know the transaction, which may have committed in other databases"
         case GidStatus.FORGOTTEN:
             return "the transaction has expired from the cluster or was lost in a restore, so its outcome is unknown"
         case GidStatus.RECONCILING:
@@ -189,25 +189,23 @@ def _todo(branch: PreparedBranch, status: TransactionStatus) -> str:
                 f"if necessary: outlast tx abort {branch.gid}"
             )
         case GidStatus.UNKNOWN:
-            ending = branch.ending.get("abort")
-            ends = "cancels the reservation" if branch.reserved else "rolls the branch back"
             return (
-                "make sure that the participant is running and knows the URL of a current node (--register or "
-                f"--coordinator). The participant then asks the cluster for the outcome, and {ends}"
-            ) + (f". If you cannot start the participant, run: {ending}" if ending else "")
-        case GidStatus.FORGOTTEN if branch.reserved:
-            return (
-                "determine the outcome from the other databases, then end the reservation manually (`outlast "
-                "help TROUBLESHOOTING`)"
+                "check whether the nodes have lost their data, or another cluster has the same name. If data was lost, "
+                f"put it back or restore a backup (`outlast help BACKUP`). As a last resort, {_end_manually(branch)}"
             )
         case GidStatus.FORGOTTEN:
-            endings = " or ".join(branch.ending.values())
-            return "determine the outcome from the other databases, then end the branch manually" + (
-                f": {endings}"
-                if endings
-                else ', as described under "Forgotten branches" in `outlast help TROUBLESHOOTING`'
-            )
+            return _end_manually(branch)
         case GidStatus.RECONCILING:
             return "see what the restore is waiting for: outlast restore --status; do not end the branch manually"
         case _:
             return "first make the cluster reachable; do not end the branch manually before you know its outcome"
+
+
+def _end_manually(branch: PreparedBranch) -> str:
+    """How to end a branch whose outcome the cluster does not know."""
+    advice = "determine the outcome from the other databases, then end the"
+    if branch.reserved:
+        return f"{advice} reservation manually (`outlast help TROUBLESHOOTING`)"
+    if branch.ending:
+        return f"{advice} branch manually: {' or '.join(branch.ending.values())}"
+    return f'{advice} branch manually, as described under "Forgotten branches" in `outlast help TROUBLESHOOTING`'

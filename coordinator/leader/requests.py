@@ -505,7 +505,7 @@ class Requests:
     async def outcome(self, gid: str, *, has_branch: bool = False) -> Decision:
         """The outcome of `gid`, for a participant in doubt; a leader decides it if it never began.
 
-        has_branch: the caller says that it holds a prepared branch of `gid`.
+        has_branch: the caller says that it holds a prepared branch of `gid`. No abort is presumed then.
 
         Raises `NotKnownYet`, `Gone`, `NotFound`, `NotLeader` (another node may know).
         """
@@ -520,6 +520,13 @@ class Requests:
             case Knowledge.COMMITTED | Knowledge.ABORTED if has_branch and self._ledger.is_unused:
                 # The branch can only come from an earlier cluster with this name, even if this one has reused its gid.
                 raise NotFound(f"{gid} is unknown: this cluster has never had a transaction with a branch")
+            case Knowledge.ABORTED if has_branch and self._ledger.get(gid) is None:
+                # No branch starts before its transaction is in the log. This transaction was therefore lost, or is
+                # another cluster's, and may have committed elsewhere.
+                raise NotFound(f"{gid} is unknown: it was lost, or belongs to another cluster with this name")
+            case Knowledge.ASK_LEADER if has_branch:
+                self._leadership.require()
+                raise self.absent(gid)
             case Knowledge.COMMITTED:
                 return Decision.COMMIT
             case Knowledge.ABORTED if self._ledger.is_fresh:

@@ -272,7 +272,7 @@ class Reconciled(Record, frozen=True, tag=14):
     branches, votes: the branches that must receive the decision, if the ledger does not know them; payloads are empty.
         For a saga, `votes` holds all findings about its steps (see `coordinator.ledger.found_sagas`).
     goes_on: the transaction is a saga that stays in the ledger and continues without a new decision.
-    hazard: an excluded participant might have contradicted these findings.
+    hazard: an excluded participant, or a deleted record, might have contradicted these findings.
     """
 
     gid: str

@@ -81,7 +81,7 @@ class Heuristic(StrEnum):
 
     CONTRADICTED: a participant reports a state that contradicts the decision; an operator must investigate.
     MIXED: a branch was resolved by hand against the decision.
-    HAZARD: a restore aborted or resumed it without hearing from an excluded participant, whose data may disagree.
+    HAZARD: a restore aborted or resumed it without the records of a participant, whose data may disagree.
     INCOMPLETE: a restore found a committed saga that the backup lacked; steps after the decision may never be done.
     RESOLVED: a branch was resolved by hand in line with the decision.
     """

@@ -112,7 +112,20 @@ def decide_unknown(
     if waiting := _unheard(told, without):
         return Wait(names=waiting)
     reason = "its decision was lost, and no participant has committed it"
-    return with_caveat(_found(gid, Decision.ABORT, reason, found, ("prepared",)), without)
+    return with_caveat(_with_floor_caveat(_found(gid, Decision.ABORT, reason, found, ("prepared",)), told), without)
+
+
+def _with_floor_caveat(abort: Judgement, told: Mapping[str, ParticipantRecords | None]) -> Judgement:
+    """Mark the abort of a prepared branch as a hazard if another participant may have dropped the record of a commit.
+
+    The transaction's own cluster keeps the floor below it until every branch has committed. But nodes that started
+    without their data know nothing of the transaction, and raise the floor regardless.
+    """
+    may_be_dropped = any(each is not None and each.ended and not each.branches for each in told.values())
+    if isinstance(abort, Reconciled) and may_be_dropped:
+        reason = "its decision was lost, and a participant may have deleted its record of a commit"
+        return replace(abort, reason=reason, hazard=True)
+    return abort
 
 
 def with_caveat(judgement: Judgement, without: AbstractSet[str]) -> Judgement:
@@ -189,7 +202,8 @@ def decide_active(
     ended = any(each is not None and each.ended for each in told.values())
     if ended and "prepared" not in states and not any(_never_voted(txn, name, told) for name in _named(txn)):
         return Reconciled(gid=txn.gid, reason="it ended after the backup was taken, and its outcome is unknown")
-    return with_caveat(_aborted(txn, "its commit had not been requested when the backup was taken"), without)
+    abort = _aborted(txn, "its commit had not been requested when the backup was taken")
+    return with_caveat(_with_floor_caveat(abort, told) if "prepared" in states else abort, without)
 
 
 def _named(txn: Transaction) -> set[str]:

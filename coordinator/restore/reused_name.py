@@ -146,6 +146,14 @@ class NameCheck:
         if any(check.is_suspect for check in checks.values()):
             raise NotLeader("a participant may have been contacted by a newer leader; nothing was done")
 
+    def rejection(self, participant: Participant) -> str | None:
+        """Why this leader rejects the participant's transactions, if it does."""
+        check = self._checks.get(participant.name)
+        if check is None or check.evidence is None:
+            return None
+        is_current = check.epoch == self._leadership.epoch and check.url == participant.url
+        return self._explain(participant.name, check.evidence) if is_current else None
+
     def _not_passed(self, names: Iterable[str], epoch: int) -> dict[str, _Check]:
         found = {}
         for name in names:
@@ -233,6 +241,6 @@ class NameCheck:
             "this cluster another name"
         )
         return (
-            f"participant {name} has served another cluster named {self._ledger.cluster}: {evidence}. It would mistake "
-            f"new transactions for that cluster's. {remedy} (`outlast help BACKUP`)"
+            f"participant {name} has served another cluster named {self._ledger.cluster}: {evidence}. The participant "
+            f"would mistake new transactions for that cluster's. {remedy} (`outlast help BACKUP`)"
         )

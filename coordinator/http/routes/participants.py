@@ -98,4 +98,6 @@ class Participants(RouteGroup):
         rendered["down_since"] = None if status is None else rendering.date(status.down_since)
         if (changed_at_ms := self._databases.changed_at_ms(record.name)) is not None:
             rendered["database_changed_at"] = rendering.date(changed_at_ms)
+        if (rejection := self._name_check.rejection(record)) is not None:
+            rendered["cluster_name_reused"] = rejection
         return rendered

@@ -88,9 +88,9 @@ def branch(age_s=100.0, waiters=()):
         (TransactionStatus(kind=GidStatus.IN_FLIGHT), Severity.WARNING, "not decided yet", f"outlast tx abort {GID}"),
         (
             TransactionStatus(kind=GidStatus.UNKNOWN),
-            Severity.WARNING,
-            "does not know the transaction",
-            "ROLLBACK PREPARED 'g'",
+            Severity.CRITICAL,
+            "does not know the transaction, which may have committed",
+            "COMMIT PREPARED 'g' or ROLLBACK PREPARED 'g'",
         ),
         (
             TransactionStatus(kind=GidStatus.FORGOTTEN),
@@ -574,7 +574,7 @@ def test_records_of_steps_are_too_many_only_if_their_sagas_have_ended():
             "find out why its cancel fails",
         ),
         (TransactionStatus(kind=GidStatus.IN_FLIGHT), "the cluster has not decided yet", f"outlast tx show {GID}"),
-        (TransactionStatus(kind=GidStatus.UNKNOWN), "must be cancelled", "cancels the reservation"),
+        (TransactionStatus(kind=GidStatus.UNKNOWN), "may have committed", "restore a backup"),
         (TransactionStatus(kind=GidStatus.FORGOTTEN), "has expired", "`outlast help TROUBLESHOOTING`"),
     ],
 )

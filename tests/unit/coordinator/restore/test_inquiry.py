@@ -1036,3 +1036,14 @@ async def test_the_test_catches_deciding_before_all_participants_have_answered(w
     with pytest.raises((AssertionError, TimeoutError)):
         async with asyncio.timeout(5):
             await test_reconciliation_waits_for_a_participant_that_does_not_answer(world, False, caplog)
+
+
+@pytest.mark.parametrize("is_active", [False, True])
+@pytest.mark.parametrize("is_below_floor", [False, True])
+def test_an_abort_is_a_hazard_if_a_participant_may_have_dropped_its_commit(is_active, is_below_floor):
+    """Nodes that ran without their data before the restore have raised the floor of the second participant."""
+    told = of(PREPARED, Said(ended=is_below_floor))
+    branches = (Branch(name="b0", participant="p0", payload=b""),)
+    txn = Transaction(gid="m-5-1", protocol="2pc", epoch=5, branches=branches, timeout_ms=1, started_at=0, active=True)
+    judgement = decide_active(txn, told, NOBODY) if is_active else decide_unknown("m-5-1", told, NOBODY)
+    assert (outcome(judgement), judgement.hazard) == ("abort", is_below_floor)

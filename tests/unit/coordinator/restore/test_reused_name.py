@@ -114,6 +114,26 @@ async def test_a_participant_learns_the_abort_of_a_first_transaction_that_has_en
         assert (await _query_outcome(node.session, node.url, gid))[2] is Abort
 
 
+@pytest.mark.parametrize("gid", ["test-0-6", "test-1-6"], ids=["earlier epoch", "current epoch"])
+async def test_no_abort_is_presumed_for_a_prepared_branch_of_a_transaction_that_never_began(gid):
+    """The branch is an earlier cluster's, and its transaction may have committed in another database."""
+    async with served(NullManager()) as url, cluster(echo=url) as node:
+        assert await commits(node, "echo")
+        status, _, outcome, _ = await _query_outcome(node.session, node.url, gid)
+        assert (status, outcome) == (404, None)
+
+
+async def test_the_doctor_reports_a_rejected_participant_until_it_is_replaced():
+    async with served(NullManager()) as used, served(NullManager()) as unused:
+        async with cluster(a=used) as node:
+            assert await commits(node, "a")
+        async with cluster(a=used) as node:
+            assert (await node.submit("a")).code == REUSED
+            assert REUSED in await diagnosis(node)
+            await node.register("a", unused)
+            assert REUSED not in (await node.call("GET", "/v1/participants/a")).json
+
+
 async def test_a_participant_that_registers_late_is_refused_alone():
     async with served(NullManager()) as used, served(NullManager()) as unused:
         async with cluster(a=used) as node:

@@ -250,7 +250,7 @@ async def test_a_saga_that_only_an_excluded_participant_knows_to_be_cancelled_is
         assert (await life.node.call("PUT", "/v1/reconciliation", {"without": "a"})).status == 200
         await eventually(lambda: life.txn(shops.gid).heuristic == "hazard")
         assert await asyncio.to_thread(main, ["tx", "show", shops.gid, "--url", life.node.url]) == 0
-        assert "only assumed" in capsys.readouterr().out
+        assert "may contradict this outcome" in capsys.readouterr().out
 
 
 @pytest.mark.slow

@@ -66,15 +66,15 @@ async def test_branches_are_resolved_and_events_are_sent_after_the_only_configur
         async with running(first, replicas.logs["n1"], ready=False):
             replicas.lead("n1")
             await shows(orders, discovered=[node.url for node in nodes], cluster="test")
-        epoch = (await nodes[0].call("GET", "/v1/cluster")).json["epoch"]
         replicas.lead("n2", unheard_by=("n1",))
         await eventually(lambda: nodes[0].node.driver.leading)
         await nodes[0].register("orders", orders.url)
         stack.push_async_callback((await serve(nodes[0], "stock", listener.manager)).stop)
-        # A cluster that has never had a branch presumes no aborts, because it may have lost its data.
+        # The cluster does not know of the branch at `orders`, so only a query can end that branch.
         begun = await nodes[0].call("POST", "/v1/transactions/begin", {"timeout_s": 300, "participants": ["stock"]})
-        assert begun.json["named"] == ["stock"]
-        vote = await orders.send(Prepare(gid=f"test-{epoch}-900", branch="b", payload=b'{"op":"put"}'))
+        gid = begun.json["gid"]
+        assert (await nodes[0].call("POST", f"/v1/transactions/{gid}/abort")).json["decision"] == "abort"
+        vote = await orders.send(Prepare(gid=gid, branch="b", payload=b'{"op":"put"}'))
         assert isinstance(vote, Prepared)
         await orders.shows(prepared=0)
         publish(tmp_path / "orders.db", 0)
