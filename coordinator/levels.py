@@ -121,7 +121,7 @@ KEYS_WITHOUT_OUTCOME: Final = 10
 """From this level on, an idempotency key stays taken if a restore cannot find the outcome of its transaction."""
 
 HAZARDS: Final = 10
-"""From this level on, a transaction whose outcome depends on an excluded participant is kept for an operator."""
+"""From this level on, a transaction that a restore settles without a participant's records is kept for an operator."""
 
 SINGLE_NODE_SNAPSHOTS: Final = 10
 """A single node compacts its log only if it may use this level, because older versions cannot read a trimmed log."""

@@ -207,8 +207,10 @@ class Client:
                     later = await self._begin("/v1/transactions", request, again, wait, until_s, post_until_s)
                     if not (later.aborted and later.retryable):
                         self._calls.budget.give_back()
-            if later is None and may_be_repeated and (found := await self._attempt(again, again, post_until_s)):
-                later = replace(await self._follow(found, wait, until_s), key=again)
+            if later is None and may_be_repeated:
+                found = await self._attempt(again, again, post_until_s)
+                if found is not None:
+                    later = replace(await self._follow(found, wait, until_s), key=again)
             if later is None:
                 txn = replace(txn, tries_left=tries - made)
                 break

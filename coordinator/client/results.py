@@ -144,7 +144,7 @@ class TransactionResult:
     tries_left: int = 0
 
     def __bool__(self) -> bool:
-        """Always true, because programs use `if txn` to test for None. Others mean `txn.committed`, so this warns."""
+        """Always true, because `if txn` may be a test for None. Warns in case it was meant to test for a commit."""
         if self.aborted:
             caller = sys._getframe(1)  # noqa: SLF001  # the documented way to find the caller
             _warn_of_truth_test(caller.f_code.co_filename, caller.f_lineno)

@@ -503,7 +503,7 @@ class Requests:
     # -------------------------------------------------------------------------------------------- reading
 
     async def outcome(self, gid: str, *, has_branch: bool = False) -> Decision:
-        """The outcome of `gid`, for a participant in doubt; a leader decides it if it never began.
+        """The outcome of `gid`. If the transaction never began, a leader decides to abort it.
 
         has_branch: the caller says that it holds a prepared branch of `gid`. No abort is presumed then.
 

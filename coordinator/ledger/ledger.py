@@ -26,6 +26,9 @@ been there. No transaction at or below the floor can begin any more.
     not in the table, current epoch      only the leader can tell, once it is past its barrier
     not in the table, in a lost range    not known yet (`lost_range.py`); overrides the four cases above
 
+A presumed abort is not reported to a caller that holds a prepared branch, because that branch proves that the
+transaction did begin somewhere (see `Requests.outcome`).
+
 What is not understood
 ----------------------
 Commands are encoded by some node's `encode_command` (`commands.py`), and that node may run a newer version. A command
@@ -277,7 +280,7 @@ class Ledger(LedgerState):
         return Applied(entry=entry, verdict=_APPLIED, txn=after)
 
     def _presume(self, header: Header, entry: TransactionEntry, number: int) -> Applied:
-        """Store an abort for a gid of this epoch that never began, so that it never can. A participant is in doubt."""
+        """Store an abort for a gid of this epoch that never began, so that it never can. Its outcome was queried."""
         if (
             not isinstance(entry, Decided)
             or entry.decision is not Decision.ABORT

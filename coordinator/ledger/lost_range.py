@@ -12,7 +12,7 @@ epochs that those can have used, in case no participant responds.
 
 The generation does not reveal every earlier restore, because an operator may reuse it. If a participant does not report
 its epoch, the base therefore also includes an offset from the wall clock (`offset_by_clock`). Two such restores are
-then unlikely to share an epoch, in which the second would presume that the transactions of the first had aborted.
+then unlikely to share an epoch, in which the second would report wrong outcomes for the transactions of the first.
 
 **The range.** Between the oldest undecided transaction in the backup and the base, a gid that is not in the table may
 have existed and committed. Nothing is presumed about it. Queries get "not known yet" until the participants reveal the

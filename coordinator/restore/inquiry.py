@@ -226,7 +226,8 @@ class Inquiry:
             judged.append((txn.gid, judge(txn, {name: told.get((name, txn.gid)) for name in asked}, without)))
         for gid in unknown:
             listed = {branch for view in views for branch in view.prepared.get(gid, ())}
-            judged.append((gid, decide_unknown(gid, {name: told.get((name, gid)) for name in asked}, without, listed)))
+            records = {name: told.get((name, gid)) for name in asked}
+            judged.append((gid, decide_unknown(gid, records, without, listed, is_fenced=self._fenced == lost.high)))
         judged += await self._sagas.judged(asked, sagas, unseen, told, without)
         progress = await self._carry_out(judged)
         known = not self._undecided(lost) and self._sagas.over(asked, lost)

@@ -91,12 +91,15 @@ def decide_unknown(
     told: Mapping[str, ParticipantRecords | None],
     without: AbstractSet[str],
     listed: AbstractSet[str] = frozenset(),
+    *,
+    is_fenced: bool = False,
 ) -> Judgement:
     """Judge a transaction of the lost range that is not in the ledger, but that a participant holds prepared.
 
     told: the answers of all registered participants; None for a participant that has not answered.
     listed: the branches that participants list as in doubt. One whose work has failed is recorded as aborted, but stays
         on that list until an abort has cleaned up after it.
+    is_fenced: the restore itself has raised the floors, at a time when no branch was prepared.
     """
     found = [
         (participant, branch, state)
@@ -112,16 +115,17 @@ def decide_unknown(
     if waiting := _unheard(told, without):
         return Wait(names=waiting)
     reason = "its decision was lost, and no participant has committed it"
-    return with_caveat(_with_floor_caveat(_found(gid, Decision.ABORT, reason, found, ("prepared",)), told), without)
+    abort = _found(gid, Decision.ABORT, reason, found, ("prepared",))
+    return with_caveat(abort if is_fenced else _with_floor_caveat(abort, told), without)
 
 
 def _with_floor_caveat(abort: Judgement, told: Mapping[str, ParticipantRecords | None]) -> Judgement:
-    """Mark the abort of a prepared branch as a hazard if another participant may have dropped the record of a commit.
+    """Mark the abort of a prepared branch as a hazard if a participant may have dropped the record of a commit.
 
     The transaction's own cluster keeps the floor below it until every branch has committed. But nodes that started
     without their data know nothing of the transaction, and raise the floor regardless.
     """
-    may_be_dropped = any(each is not None and each.ended and not each.branches for each in told.values())
+    may_be_dropped = any(each is not None and each.ended for each in told.values())
     if isinstance(abort, Reconciled) and may_be_dropped:
         reason = "its decision was lost, and a participant may have deleted its record of a commit"
         return replace(abort, reason=reason, hazard=True)

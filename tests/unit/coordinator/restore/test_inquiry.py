@@ -1047,3 +1047,11 @@ def test_an_abort_is_a_hazard_if_a_participant_may_have_dropped_its_commit(is_ac
     txn = Transaction(gid="m-5-1", protocol="2pc", epoch=5, branches=branches, timeout_ms=1, started_at=0, active=True)
     judgement = decide_active(txn, told, NOBODY) if is_active else decide_unknown("m-5-1", told, NOBODY)
     assert (outcome(judgement), judgement.hazard) == ("abort", is_below_floor)
+
+
+def test_the_dropped_commit_may_be_at_the_participant_that_holds_the_prepared_branch():
+    assert decide_unknown("m-5-1", of(replace(PREPARED, ended=True)), NOBODY).hazard
+
+
+def test_a_floor_that_the_restore_has_raised_is_no_hazard():
+    assert not decide_unknown("m-5-1", of(PREPARED, ENDED), NOBODY, is_fenced=True).hazard
