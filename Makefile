@@ -5,6 +5,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 READY := $(VENV)/.ready
+PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
 # Tests mostly wait for other processes, so there are more workers than cores.
 WORKERS ?= 3
@@ -21,12 +22,12 @@ unexport PYTHONDONTWRITEBYTECODE
 help:            ## list these targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/  -/'
 
-# pip's output is shown only if it fails.
+# pip's output is shown only if it fails. The pip that comes with older Pythons takes twice as long to choose packages.
 define install
 	@$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else "Outlast needs Python 3.11 or later; select one with make PYTHON=python3.12")'
 	@test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	@echo "Installing $(2) in $(VENV)"
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '$(1)' \
+	@{ $(PIP_INSTALL) 'pip>=25.2' && $(PIP_INSTALL) $(3) --constraint constraints.txt --editable '$(1)'; } \
 		> $(VENV)/install.log 2>&1 || { cat $(VENV)/install.log; exit 1; }
 endef
 
@@ -34,8 +35,9 @@ $(INSTALLED): pyproject.toml constraints.txt
 	$(call install,.,Outlast)
 	@touch $(INSTALLED)
 
+# The tests import only a small part of these packages, so Python compiles each module when it is first used.
 $(READY): pyproject.toml constraints.txt
-	$(call install,.[dev],Outlast and the development tools)
+	$(call install,.[dev],Outlast and the development tools,--no-compile)
 	@touch $(INSTALLED) $(READY)
 
 demo: $(INSTALLED)  ## run three nodes and three services, and kill the leader with SIGKILL; about 30 seconds
