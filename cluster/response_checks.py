@@ -269,6 +269,8 @@ def reconciliation(answer: ApiResponse) -> dict[str, Any]:
         raise NotANode("the server is not an Outlast node: a count of settled transactions is not a number")
     if not isinstance(unlisted := found.get("unlisted_sagas", []), list) or not all(map(printable, unlisted)):
         raise NotANode("the server is not an Outlast node: unlisted_sagas is not a list of names")
+    if not _count(found.get("heuristic", 0)):
+        raise NotANode("the server is not an Outlast node: the count of heuristic outcomes is not a number")
     if found["open"]:
         checked(answer, OPEN_RECONCILIATION, "the progress of the reconciliation")
         if not all(printable(name) and fits(view, _VIEW) for name, view in found["participants"].items()):

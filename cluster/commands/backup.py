@@ -334,7 +334,7 @@ async def _leave_out(arguments: argparse.Namespace, caller: Caller) -> int:
 
 
 def _show_status(arguments: argparse.Namespace, found: dict[str, Any]) -> None:
-    warn_of_unlisted_sagas(found)
+    warn_of_doubtful_data(found)
     if arguments.json:
         print_json(found)
         return
@@ -342,8 +342,15 @@ def _show_status(arguments: argparse.Namespace, found: dict[str, Any]) -> None:
         print(line)
 
 
-def warn_of_unlisted_sagas(found: dict[str, Any]) -> None:
-    """Name the participants whose sagas the reconciliation may have missed, on stderr."""
+def warn_of_doubtful_data(found: dict[str, Any]) -> None:
+    """Report on stderr which transactions the reconciliation may have got wrong or missed."""
+    if count := found.get("heuristic"):
+        subject = "1 transaction has" if count == 1 else f"{count} transactions have"
+        complain(
+            f"warning: {subject} a heuristic outcome, so your data may be inconsistent. Run `outlast doctor` to see "
+            "what you must check",
+            OK,
+        )
     for name in found.get("unlisted_sagas", ()):
         complain(
             f"warning: participant {name} cannot list its sagas, so sagas that began after the backup may be half "

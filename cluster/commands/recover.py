@@ -15,7 +15,7 @@ from ..http_client import Caller, Unreachable
 from ..local.cluster import LocalCluster, NotRunning
 from ..local.process import ProcessTrouble
 from ..response_checks import NODE, fits
-from .backup import add_wait, await_reconciliation, read_backup, status_lines, upload_backup, warn_of_unlisted_sagas
+from .backup import add_wait, await_reconciliation, read_backup, status_lines, upload_backup, warn_of_doubtful_data
 from .lost_majority import Remains, backup_name, choose, examine, note_generation, save_backup, set_aside
 from .options import add_data, add_json, show_examples
 from .terminal import FAILED, OK, UNKNOWN, complain, print_json
@@ -156,7 +156,7 @@ async def _restore(
             return complain(f"{answer.trouble}; {again}", FAILED)
         _say(arguments, f"restored {header.transactions} transactions; reconciling with the participants ...")
         found = await await_reconciliation(caller, arguments.wait)
-    warn_of_unlisted_sagas(found)
+    warn_of_doubtful_data(found)
     if arguments.json:
         print_json({**report, "reconciliation": found})
     for line in status_lines(found):

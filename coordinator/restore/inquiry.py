@@ -137,7 +137,8 @@ class Inquiry:
 
     def status(self) -> dict[str, Any]:
         """The progress of the reconciliation, for the API. It is complete only on the leader."""
-        return self._progress() | ({"unlisted_sagas": sorted(self._unlisted)} if self._unlisted else {})
+        doubts = {"unlisted_sagas": sorted(self._unlisted), "heuristic": len(self._ledger.heuristic())}
+        return self._progress() | {name: value for name, value in doubts.items() if value}
 
     def _progress(self) -> dict[str, Any]:
         lost = self._ledger.lost
@@ -250,6 +251,11 @@ class Inquiry:
                     "%(forgotten)d with an unknown outcome",
                     self._counts(),
                 )
+                if marked := self._ledger.heuristic():
+                    _log.warning(
+                        "transactions whose data must be checked: %d. List them with `outlast tx list --heuristic`",
+                        len(marked),
+                    )
                 if lost.without:
                     _log.warning(
                         "the restore excluded %s, so some transactions may be half done. Check your data as described "

@@ -103,7 +103,8 @@ def _decision(
         return Decision.COMMIT, "a step that follows the decision to commit has begun"
     for name, state in states.items():
         if state in _NEVER:
-            return Decision.ABORT, f"{name} is {'undone' if state == 'undone' else 'refused'}"
+            what = "cancelled or compensated" if state == "undone" else "refused"
+            return Decision.ABORT, f"the restore found that the step {name} had been {what}"
     if ended and "done" in states.values():
         return Decision.COMMIT, "it has ended, and its steps were not compensated"
     passed = _before(txn.branches, states)

@@ -408,7 +408,10 @@ async def test_reconciliation_waits_for_a_participant_that_does_not_answer(world
             assert reply.json["without"] == ["a"]
             await life.closed()
             assert (await world.states(gid))[gid] == "ca", "which is what leaving it out may cost"
+            assert (await life.status())["heuristic"] == 1
             await assert_doctor_reports_hazard_until_acknowledged(life, gid)
+            assert "heuristic" not in await life.status()
+            assert "transactions whose data must be checked: 1." in caplog.text
             assert "the restore excluded a, so some transactions may be half done" in caplog.text
         else:
             await life.node.register("a", life.servers[0].url)

@@ -251,6 +251,8 @@ async def test_a_saga_that_only_an_excluded_participant_knows_to_be_cancelled_is
         await eventually(lambda: life.txn(shops.gid).heuristic == "hazard")
         assert await asyncio.to_thread(main, ["tx", "show", shops.gid, "--url", life.node.url]) == 0
         assert "may contradict this outcome" in capsys.readouterr().out
+        assert await asyncio.to_thread(main, ["restore", "--status", "--url", life.node.url]) == 0
+        assert "1 transaction has a heuristic outcome" in capsys.readouterr().err
 
 
 @pytest.mark.slow
