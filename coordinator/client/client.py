@@ -23,6 +23,7 @@ The client imports none of a node's code, keeps no state except its node list an
 event loop.
 """
 
+import logging
 import os
 import random
 import re
@@ -37,6 +38,7 @@ from typing import Any, Final, Literal, Self, cast
 from urllib.parse import quote, urlencode
 
 from ..protocol.transaction import Decision, State
+from ..reading.false_approvals import approval_warning, looks_like_refusal
 from .calls import ROOM, Calls
 from .errors import (
     ClientError,
@@ -63,6 +65,8 @@ from .results import (
 from .saga import Saga
 from .sender import ANSWER_MARGIN_S, Sender
 from .transaction import ApplicationTransaction, Until
+
+_log = logging.getLogger(__name__)
 
 Wait = Literal["none", "decided", "ended"]
 """The state in which a transaction is returned: begun, decided, or acknowledged by every participant."""
@@ -285,7 +289,7 @@ class Client:
     ) -> TransactionResult:
         """Complete or refuse a saga step that its participant has started. The call is idempotent.
 
-        result: any JSON value, which later steps can use.
+        result: any JSON value, which later steps can use. Every result approves the step, even `False`.
         refused: the reason why the step will never complete. The saga is then compensated.
 
         Raises `Conflict` (`not_open`, `not_refusable`), `NotFound`, `Forgotten`, `InvalidRequest`, `NotAllowed`,
@@ -296,9 +300,12 @@ class Client:
             raise ValueError("pass either result or refused, not both")
         body = {"refused": refused} if refused is not None else {} if result is None else {"result": result}
         path = _path("transactions", gid, "branches", branch, "complete")
-        return await self._calls.call(
+        txn = await self._calls.call(
             "POST", path, read_transaction, body=body, until_s=self._until(patience_s), gid=gid
         )
+        if looks_like_refusal(result):
+            _log.warning("%s", approval_warning(gid, branch, remedy='pass refused="REASON" instead'))
+        return txn
 
     async def address(self, gid: str, branch: str, *, valid_s: float = 86_400.0) -> Address:
         """Create a signed link that lets someone without the token complete or refuse this step, and nothing else.

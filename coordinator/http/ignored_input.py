@@ -27,27 +27,14 @@ _KEY_LIKE: Final = re.compile("dempot|^key$", re.IGNORECASE)
 _NAMES_MAX: Final = 5
 _NAME_LENGTH_MAX: Final = 40
 
-_REFUSING: Final = re.compile("refuse|refused|reject|rejected|decline|declined|deny|denied|abort|cancel", re.IGNORECASE)
-_APPROVING: Final = re.compile("approve|approved|accept|accepted", re.IGNORECASE)
-_DECIDING: Final = re.compile("action|answer|decision|outcome|status", re.IGNORECASE)
-
-
-def expresses_refusal(query: MultiMapping[str]) -> bool:
-    """Whether a query string tries to refuse a step, as in `?refused=late`, `?approved=false` or `?action=reject`."""
-    return any(
-        (_REFUSING.fullmatch(name) and value.lower() not in ("false", "0", "null", "none"))
-        or (_APPROVING.fullmatch(name) and value.lower() in ("false", "0", "no"))
-        or (_DECIDING.fullmatch(name) and _REFUSING.fullmatch(value))
-        for name, value in query.items()
-    )
-
 
 class IgnoredInput:
-    """What a node ignores in the requests with one head. It is false if there is nothing."""
+    """What a node ignores in the requests with one head. It is false if none of them can need a warning."""
 
     def __init__(self, head: Head) -> None:
         self._parameters: list[str] = []
         self._keys: list[str] = []
+        self._is_listing = head.method == "GET" and head.url.path == "/v1/transactions"
         # Reads have query parameters of their own. A forwarded request was checked by the node that received it.
         if head.method in ("GET", "HEAD") or PASSED_ON in head.headers:
             return
@@ -61,10 +48,12 @@ class IgnoredInput:
             ]
 
     def __bool__(self) -> bool:
-        return bool(self._parameters or self._keys)
+        return bool(self._parameters or self._keys or self._is_listing)
 
     def warning(self, headers: MultiMapping[str]) -> str | None:
         """The warning for one request. `headers` includes the idempotency key, which a cached head lacks."""
+        if self._is_listing and (headers.get("Content-Length", "0") != "0" or "Transfer-Encoding" in headers):
+            return "the body was ignored, because GET only lists transactions. Use POST to submit a transaction"
         if self._keys and KEY_HEADER not in headers:
             return (
                 f"{self._keys[0]} was ignored, so a retry would run the transaction again. Send the idempotency key in "

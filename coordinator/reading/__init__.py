@@ -15,6 +15,7 @@ web_forms       notices a form field that loses some of its values
 renamed_fields  notices a stored value whose class has had a field renamed
 round_trip      checks that a typed value would arrive unchanged
 references      references in a saga's payloads to the results of earlier steps
+false_approvals notices an approval of a saga step that was probably meant as a refusal
 
 Each module rejects bad input with a message that says what is wrong.
 """

@@ -23,6 +23,7 @@ from datetime import datetime
 from typing import Any, Final
 from urllib.parse import quote
 
+from outlast.coordinator.reading.false_approvals import approval_warning, looks_like_refusal
 from outlast.coordinator.reading.files import Unusable, path_of
 from outlast.coordinator.reading.json_text import (
     MAX_NESTING,
@@ -303,7 +304,7 @@ def _complete_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument("gid", type=a_gid)
     command.add_argument("branch", type=a_text, metavar="BRANCH", help="the name of the step")
     how = command.add_mutually_exclusive_group()
-    how.add_argument("--result", metavar="JSON", help="the step's result, which later steps can use")
+    how.add_argument("--result", metavar="JSON", help="approve the step with this result, which later steps can use")
     how.add_argument(
         "--refused", type=a_text, metavar="REASON", help="refuse the step, so that the saga is compensated"
     )
@@ -319,4 +320,7 @@ async def complete(arguments: argparse.Namespace, caller: Caller) -> int:
     path = path_to(arguments.gid, f"/branches/{quote(arguments.branch, safe='')}/complete")
     answer = await caller.anywhere("POST", path, body=body, within_s=PATIENCE_S)
     print_as_asked(arguments, transaction(answer))
+    if looks_like_refusal(body.get("result")):
+        warning = approval_warning(arguments.gid, arguments.branch, remedy="use --refused REASON instead")
+        complain(f"warning: {warning}", OK)
     return OK

@@ -15,11 +15,12 @@ from ...protocol.causes import OPERATION_FAILED
 from ...protocol.entries import Decided
 from ...protocol.registry import PROTOCOLS
 from ...protocol.transaction import NOTHING_HEARD, Decision, Transaction
+from ...reading.false_approvals import approval_warning, expresses_refusal, looks_like_refusal
 from ...reading.json_text import json_answer, json_bytes
 from ...wire import CLUSTER_HEADER, IN_DOUBT_HEADER
 from .. import rendering
 from ..exchange import KEY_HEADER, HttpResponse, Request, Route, answer, in_json, refusal
-from ..ignored_input import expresses_refusal
+from ..ignored_input import InputWarnings
 from ..parsing import requests as parsing
 from ..permissions import require_event, require_own_transaction, require_participants
 from ..redirects import RedirectWarnings
@@ -49,6 +50,7 @@ class Transactions(RouteGroup):
         super().__init__(parts)
         self._rng = rng
         self._redirects = RedirectWarnings()
+        self._warnings = InputWarnings()
 
     def routes(self) -> list[Route]:
         """The routes of this group."""
@@ -146,7 +148,9 @@ class Transactions(RouteGroup):
 
     async def _complete(self, request: Request) -> HttpResponse:
         gid, branch = request.parts["gid"], request.parts["branch"]
-        result, refused = await self._read(request, parsing.completion)
+        (result, refused), is_doubtful = await self._read(
+            request, lambda body: (parsing.completion(body), looks_like_refusal(body.get("result")))
+        )
         if refused is None and expresses_refusal(request.query):
             raise Unprocessable(
                 'send the refusal in the body, as {"refused": "REASON"}, not in the query string; nothing was done',
@@ -167,6 +171,9 @@ class Transactions(RouteGroup):
         response = await self._relay.run(request, here, wait_s=wait_s)
         if response.status == 200:
             self._redirects.check_completion(request)
+            if is_doubtful:
+                warning = approval_warning(gid, branch, remedy='send {"refused": "REASON"} instead')
+                return self._warnings.report(warning, response, caller=request.caller.name, route="POST .../complete")
         return response
 
     async def _commit(self, request: Request) -> HttpResponse:

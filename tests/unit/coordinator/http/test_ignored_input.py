@@ -70,3 +70,10 @@ async def test_a_carriage_return_in_a_header_is_named(shop):
             f"POST /v1/transactions HTTP/1.1\r\nHost: {url.authority}\r\nIdempotency-Key: a\r\r\n\r\n".encode()
         )
         assert b"contains a carriage return" in await reader.read()
+
+
+async def test_a_submission_with_get_gets_a_warning(shop):
+    reply = await shop.call("GET", "/v1/transactions", BODY)
+    assert reply.json["transactions"] == []
+    assert "Use POST to submit a transaction" in reply.headers[WARNING]
+    assert WARNING not in (await shop.call("GET", "/v1/transactions")).headers

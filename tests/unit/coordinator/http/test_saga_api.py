@@ -1,6 +1,7 @@
 """Sagas over HTTP on a real node: submitting, watching, completing, cancelling, signed links and stuck sagas."""
 
 import asyncio
+import json
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
@@ -10,6 +11,7 @@ import pytest
 from yarl import URL
 
 from outlast import Operations, Saga, Started
+from outlast.cluster.cli import main
 from outlast.coordinator.client import Client, Conflict, InvalidRequest
 from outlast.coordinator.http.routes import addresses
 from outlast.participants.server import start
@@ -173,6 +175,32 @@ async def test_a_refusal_in_the_query_string_does_not_approve_the_step(shop, scr
         assert (await shop.call("POST", f"{path}refused={no_refusal}")).status == 200
     assert (await shop.call("POST", f"{path}approved=true&action=approve&utm_campaign=cancel")).status == 200
     assert (await shop.show(gid))["decision"] == "commit"
+
+
+@pytest.mark.parametrize(("result", "warns"), [(False, True), ({"refused": "secret"}, True), (True, False)])
+async def test_a_result_that_looks_like_a_refusal_approves_with_a_warning(
+    shop, scripted, caplog, capsys, result, warns
+):
+    scripted.rule = about("parcel", saying({"state": "started"}))
+    gid = (await begun(shop, wait="none")).json["gid"]
+
+    async def is_waiting():
+        return states(await shop.show(gid))["parcel"] == "started"
+
+    await eventually(is_waiting)
+    reply = await shop.call("POST", f"/v1/transactions/{gid}/branches/parcel/complete", {"result": result})
+    assert reply.json["decision"] == "commit"
+    warning = f"the step parcel of {gid} was approved, although"
+    assert (warning in reply.headers.get("Outlast-Warning", ""), warning in caplog.text) == (warns, warns)
+
+    async with Client([shop.url]) as client:
+        assert (await client.complete(gid, "parcel", result)).committed
+    assert ('pass refused="REASON"' in caplog.text) == warns
+
+    command = ["tx", "complete", gid, "parcel", "--result", json.dumps(result), "--url", shop.url]
+    assert await asyncio.to_thread(main, command) == 0
+    assert ("use --refused REASON" in capsys.readouterr().err) == warns
+    assert "secret" not in caplog.text
 
 
 async def test_a_started_step_can_be_refused(shop, scripted):
