@@ -142,7 +142,7 @@ class PreparedManager:
 
     batch_limit: int = 1
     batches_at_once: int = 8192
-    """Not below the server's `waiting_limit`: a commit must never queue behind branches that wait for its locks."""
+    """The default `waiting_limit`. The server reserves part of it for decisions, which release locks."""
 
     def __init__(self, database: PreparedDatabase, settings: PreparedSettings) -> None:
         self.database: Final = database

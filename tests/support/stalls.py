@@ -12,20 +12,20 @@ from collections.abc import Awaitable, Callable
 from types import TracebackType
 
 BEARABLE_S = 0.1
-"""Leaders speak every 0.05 s, and are waited for 0.25 s."""
+"""A leader sends a heartbeat every 0.05 s, and followers wait 0.25 s for one."""
 
 _LOOK_S = 0.01
 _NOTHING_S = 0.02
-"""So late is everybody now and then."""
+"""Shorter delays are normal scheduling jitter."""
 
 
 class Stalls:
-    """Counts while its context is open. It has a thread for each processor, as one may stand still alone."""
+    """Measures stalls while its context is open. It has a thread for each CPU, because a single CPU can stall."""
 
     def __init__(self) -> None:
         self.longest_s = 0.0
         self.total_s = 0.0
-        """For how long the processor stood still that did so most."""
+        """The highest total stall time of any CPU."""
         self._over = threading.Event()
         self._threads = [threading.Thread(target=self._watch, args=(each,)) for each in os.sched_getaffinity(0)]
 
@@ -54,7 +54,7 @@ class Stalls:
 
 
 async def despite_stalls(attempt: Callable[[], Awaitable[None]], *, times: int = 5) -> None:
-    """Make an attempt, and another one where an assertion failed while the machine stood still for too long."""
+    """Run `attempt`, and retry it if an assertion failed while the machine was stalled for too long."""
     while True:
         times -= 1
         with Stalls() as stalls:

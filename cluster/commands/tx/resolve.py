@@ -1,6 +1,7 @@
 """`outlast tx resolve`: records branches that an operator has resolved manually."""
 
 import argparse
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ from ...response_checks import NotANode, participant, transaction
 from ..nodes import add_participant_access, participant_access, participant_tokens, with_nodes
 from ..options import show_examples
 from ..terminal import FAILED, OK, UNKNOWN, complain, print_json
+from .bulk import objection
 from .output import PATIENCE_S, a_gid, is_saga, path_to, print_as_asked
 
 
@@ -46,6 +48,8 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
     token_file, ca = participant_access(arguments) if arguments.tell else (None, None)
     common, own = participant_tokens(arguments, token_file)
     before = await _look_up(caller, arguments.gid)
+    if before is not None and _declines_to_skip_step(arguments, before):
+        return complain("nothing was recorded", FAILED)
     had_ended = before is not None and is_saga(before) and before["ended_at"] is not None
     path = path_to(arguments.gid, "/resolve")
     body = {"branch": arguments.branch, "outcome": arguments.outcome, "note": arguments.note}
@@ -75,6 +79,17 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
         )
         return _report(arguments, txn, told, said, UNKNOWN)
     return await _tell(arguments, caller, txn, name, token=own.get(name, common), ca=ca, had_ended=had_ended)
+
+
+def _declines_to_skip_step(arguments: argparse.Namespace, txn: dict[str, Any]) -> bool:
+    """Ask an operator who seems to expect `--tell` to run a saga step, because a resolution cannot be taken back.
+
+    Without a terminal, the step is still resolved, as scripts for version 0.2.0 expect.
+    """
+    if not (arguments.tell and arguments.outcome == "commit" and is_saga(txn) and sys.stdin.isatty()):
+        return False
+    effect = f"--tell cannot run a saga step. If you continue, Outlast will never run {arguments.branch} again."
+    return objection(effect, "Record the step as done anyway?") is not None
 
 
 def _if_not_done_yet(txn: dict[str, Any], outcome: str) -> str:

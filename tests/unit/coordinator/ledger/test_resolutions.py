@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import re
 from typing import Any
 
@@ -394,6 +395,24 @@ async def test_tell_does_not_report_success_for_a_saga_step_that_it_cannot_run(
     assert (await node.show(gid))["branches"][0]["resolved"]["outcome"] == "commit"
     if form:
         assert json.loads(out)["told"]["trouble"] == "--tell cannot run a saga step"
+
+
+@pytest.mark.parametrize(("typed", "status", "is_resolved"), [(b"\n", 1, False), (b"y\n", 3, True)])
+async def test_tell_asks_at_a_terminal_before_it_skips_a_saga_step(
+    node, tx, scripted, monkeypatch, typed, status, is_resolved
+):
+    scripted.rule = lambda _: http(500)
+    await node.register("mail", scripted.url)
+    saga = {"protocol": "saga", "wait": "none", "branches": [{"participant": "mail", "kind": "retry"}]}
+    gid = (await node.call("POST", "/v1/transactions", saga)).json["gid"]
+    await eventually(lambda: scripted.heard)
+    controller, device = os.openpty()
+    with os.fdopen(controller, "wb", buffering=0) as keyboard, os.fdopen(device) as terminal:
+        keyboard.write(typed)
+        monkeypatch.setattr("sys.stdin", terminal)
+        got, _, err = await tx("resolve", gid, "--branch", "mail", "--commit", "--tell")
+    assert (got, "Record the step as done anyway?" in err) == (status, True)
+    assert ("resolved" in (await node.show(gid))["branches"][0]) == is_resolved
 
 
 @pytest.mark.parametrize(("records", "status"), [([], 3), ([{"branch": "bank", "state": "done"}], 0)])
