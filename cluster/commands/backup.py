@@ -186,6 +186,10 @@ _LOST_KEYS: Final = (
     "the transaction runs again (`outlast help BACKUP`)"
 )
 
+_LOST_ANSWERS: Final = (
+    "approvals, refusals and manual resolutions that were recorded after the backup may be lost. If you have run "
+    "`outlast tx resolve` on a saga since then, check whether the cluster repeats the work that you did manually"
+)
 
 _ONE_SIDED: Final = (
     "warning: transactions may now abort although {name} has done its part, or commit although {name} has undone its "
@@ -249,6 +253,7 @@ async def _restore(arguments: argparse.Namespace, caller: Caller, header: CopyHe
     )
     complain(_LOST_REGISTRATIONS.format(made_at=_made_at(header)), OK)
     complain(_LOST_KEYS, OK)
+    complain(_LOST_ANSWERS, OK)
     found = await await_reconciliation(caller, min(arguments.wait, _QUIET_S))
     if found["open"] and arguments.wait > _QUIET_S:
         if found["waiting_for"]:

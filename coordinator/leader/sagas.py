@@ -21,6 +21,10 @@ from .waiting import Delay
 _log = logging.getLogger(__name__)
 
 
+class _ResultLost(Misread):
+    """A step's result is not in the ledger. Before a restore it may have been, so later steps may have been sent."""
+
+
 class Sagas:
     """The saga-specific part of a leader. `performer.py` does the work that sagas share with other transactions."""
 
@@ -50,8 +54,9 @@ class Sagas:
         except Misread as error:
             why = f"no_result: {error}"
             is_retry = isinstance(message, Do) and message.kind == StepKind.RETRY
-            if isinstance(error, Oversized) and not first and not is_retry:
-                # A leader with other limits may have sent the step, so it must be compensated.
+            may_be_sent = isinstance(error, _ResultLost) or (isinstance(error, Oversized) and not first)
+            if may_be_sent and not is_retry:
+                # A leader with the result, or with other limits, may have sent the step, so it must be compensated.
                 running.tally = running.tally.asked_to_abort(why)
             else:
                 self._not_sent(running, participant, message, why, owed_s)
@@ -65,6 +70,10 @@ class Sagas:
             if type(message) is Do:
                 raise
             payload = message.payload  # a leader with other limits may have sent the step
+        except Misread as error:
+            if type(message) is not Undo or not (message.acknowledged or isinstance(error, _ResultLost)):
+                raise
+            payload = b"null"  # as for a saga that the backup lacks, the participant uses the payload that it stored
         if type(message) is Undo:
             branch = _branch(txn, message.branch)
             if branch.compressed is not None:
@@ -72,7 +81,7 @@ class Sagas:
         return message if payload is message.payload else replace(message, payload=payload)
 
     def _not_sent(self, running: Running, participant: str, message: Do | Undo, why: str, owed_s: float) -> None:
-        """Deal with a step that no leader can ever have sent, because a result is missing."""
+        """Deal with a missing result in a retry step, or in another step that no leader can ever have sent."""
         gid, branch = message.gid, message.branch
         if type(message) is Undo:
             running.tally = running.tally.heard(Acked(gid=gid, branch=branch))
@@ -136,7 +145,7 @@ def asked_for(txn: Transaction, payload: bytes, most: int) -> bytes:
     def returned(name: str) -> bytes | None:
         branch = _branch(txn, name)
         if branch.vote is VoteKind.DONE and branch.reason is not None:
-            raise Misread(f"the result of {name} was not kept: {branch.reason}")
+            raise _ResultLost(f"the result of {name} was not kept: {branch.reason}")
         return result_of(branch)
 
     return filled(payload, returned, most)

@@ -322,6 +322,9 @@ class Inquiry:
             if entry.goes_on:
                 _log.info("%s continues: its participants have reported their records", entry.gid)
                 continue
+            if result.txn is not None and result.txn.decision is None and result.txn.closing is not None:
+                _log.warning("%s will be compensated unless its pivot completes: %s", entry.gid, entry.reason)
+                continue
             what = {Decision.COMMIT: "committed", Decision.ABORT: "aborted", None: "forgotten"}[entry.decision]
             self._settled[what] += 1
             is_doubtful = entry.decision is None or entry.hazard or EXCLUDED in (entry.reason or "")

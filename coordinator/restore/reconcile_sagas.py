@@ -23,6 +23,8 @@ from typing import Final
 from ..protocol.entries import BranchPlan, BranchVote, Reconciled
 from ..protocol.registry import deciding_steps
 from ..protocol.transaction import Branch, Decision, StepKind, Transaction, VoteKind, all_before
+from ..reading.json_text import json_value
+from ..reading.references import may_refer, references
 from .reconcile import EXCLUDED, Judgement, ParticipantRecords, RecordedStep, Wait, with_caveat
 
 _STEP, _PIVOT, _RETRY, _WAIT = StepKind.STEP, StepKind.PIVOT, StepKind.RETRY, StepKind.WAIT
@@ -32,6 +34,8 @@ _BEGUN: Final = ("done", "started", "begun")
 _NEVER: Final = ("undone", "refused", "refusing")
 """The states of the steps of an aborted saga. `refusing` means that some work is left to compensate."""
 _TO_UNDO: Final = (*_BEGUN, "refusing")
+
+_RESULT_LOST: Final = "result_lost: the step was completed after the backup, and the restore could not find its result"
 
 
 # ---------------------------------------------------------------------------------------------- sagas in the backup
@@ -60,7 +64,7 @@ def decide_saga(
     )
     excluded = [name for name, answer in answers.items() if not _reports_steps(answer)]
     if hazard:
-        decision, reason = Decision.ABORT, f"not known to be done everywhere, because {EXCLUDED}"
+        decision, reason = Decision.ABORT, f"the restore could not check all of its steps, because {EXCLUDED}"
     elif decision is None and any(answers[name] is not None for name in excluded):
         # A participant that is running answers repeated steps from its records, but it may have deleted them.
         hazard = True
@@ -127,6 +131,7 @@ def _votes(
     over = _behind(txn.branches, [name for name, state in states.items() if state == "undone"])
     commits, aborts = decision is Decision.COMMIT, decision is Decision.ABORT
     decides = {branch.name for branch in deciding_steps(txn)} if commits else set()
+    needed = set() if ended else _results_needed(txn)
     votes = []
     for branch in txn.branches:
         name, state = branch.name, states.get(branch.name)
@@ -135,8 +140,16 @@ def _votes(
         elif aborts and (state == "undone" or name in over or (ended and branch.kind is _STEP)):
             votes.append(BranchVote(branch=name, vote=_UNDONE))
         elif name in decides or (commits and ended) or state == "done" or name in passed:
-            votes.append(BranchVote(branch=name, vote=_DONE))
+            # Only the lost cluster knew an approval's result. Without a reason, later steps would get null for it.
+            is_lost = name in needed and state != "done" and branch.vote is None
+            votes.append(BranchVote(branch=name, vote=_DONE, reason=_RESULT_LOST if is_lost else None))
     return tuple(votes)
+
+
+def _results_needed(txn: Transaction) -> set[str]:
+    """The steps whose results other steps refer to."""
+    payloads = [branch.payload for branch in txn.branches if branch.payload and may_refer(branch.payload)]
+    return {reference.step for payload in payloads for reference in references(json_value(payload))}
 
 
 def _before(branches: Iterable[Branch | RecordedStep], reached: Iterable[str]) -> set[str]:
@@ -204,11 +217,14 @@ def _done(steps: Collection[RecordedStep]) -> set[str]:
     """The names of the steps that are done.
 
     Predecessors of a step that has begun are done too, even without such a record: someone completed them, or they ran
-    at an excluded participant.
+    at an excluded participant. A missing record breaks the chain of predecessors, so the kinds are used as well: every
+    plain step precedes the pivot, and both precede any retry step.
     """
-    return {step.name for step in steps if step.state == "done"} | _before(
-        steps, [step.name for step in steps if step.state in _BEGUN]
-    )
+    begun = [step for step in steps if step.state in _BEGUN]
+    reached = {step.kind for step in begun}
+    passed = (_STEP, _PIVOT) if _RETRY in reached else (_STEP,) if _PIVOT in reached else ()
+    done = {step.name for step in begun if step.state == "done" or step.kind in passed}
+    return done | _before(steps, [step.name for step in begun])
 
 
 def _decision_unseen(steps: Collection[RecordedStep]) -> tuple[Decision, str]:

@@ -401,6 +401,7 @@ async def test_a_restore_warns_of_a_participant_that_may_hide_sagas(tmp_path, sc
         assert (await life.status()).get("unlisted_sagas") == (["c"] if does_steps else None)
     warnings = capsys.readouterr().err
     assert "subscriptions that were added since then are lost" in warnings
+    assert "manual resolutions that were recorded after the backup may be lost" in warnings
     assert ("warning: participant c cannot list its sagas" in warnings) == does_steps
     assert caplog.text.count("ALARM: participant c cannot list its sagas") == does_steps
 
