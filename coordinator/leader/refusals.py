@@ -43,9 +43,10 @@ def is_resolved(txn: Transaction, name: str, outcome: Decision, tally: Tally) ->
         )
     is_asked = txn.closing is not None and branch.kind is StepKind.PIVOT
     if txn.decision is None and not is_asked:
+        hint = ". To approve or refuse a waiting step, use `outlast tx complete`" if name in tally.steps else ""
         raise Conflict(
             f"{txn.gid} is {txn.state}: a branch can be resolved only after the decision, so abort the transaction "
-            f"first (outlast tx abort {txn.gid}){nothing}",
+            f"first (outlast tx abort {txn.gid}){nothing}{hint}",
             code="not_decided",
         )
     why = _not_owed(txn, branch, tally)
@@ -140,14 +141,14 @@ def _refuse_to_complete(txn: Transaction, branch: Branch) -> None:
     elif branch.resolved is not None:
         why = "an operator has resolved it"
     elif branch.vote is not None:
-        why = f"it is {branch.vote} already"
+        why = "it is already done" if branch.vote is VoteKind.DONE else f"the saga has aborted ({txn.reason})"
     elif txn.decision is Decision.ABORT:
         why = f"{txn.gid} is {txn.state}, and its steps must be compensated"
     elif branch.name not in owed_branches(txn):
         why = "it has not begun"
     else:
         return
-    raise Conflict(f"{branch.name} of {txn.gid} cannot be completed: {why}; nothing was done", code="not_open")
+    raise Conflict(f"branch {branch.name} of {txn.gid} cannot be completed: {why}; nothing was done", code="not_open")
 
 
 def _not_owed(txn: Transaction, branch: Branch, tally: Tally) -> str | None:

@@ -449,7 +449,10 @@ class Requests:
             await self._waiters.answered(gid, ANSWERS_WITHIN_S)  # the request may overtake the participant's answer
         answer = self._driver.tally(gid).steps.get(name)
         if answer is None:
-            raise NotKnownYet(f"the participant has not reported that {name} of {gid} has begun; nothing was done")
+            raise NotKnownYet(
+                f"the step {name} of {gid} is not waiting for an answer, because its participant has not reported it "
+                "as started. If the step is failing, `outlast tx show` says why; nothing was done"
+            )
         if type(answer) is Done:
             # The step can no longer be refused, because a refused step is not compensated.
             raise NotKnownYet(

@@ -7,6 +7,7 @@ from typing import Final
 _REFUSING: Final = re.compile("refuse|refused|reject|rejected|decline|declined|deny|denied|abort|cancel", re.IGNORECASE)
 _APPROVING: Final = re.compile("approve|approved|accept|accepted", re.IGNORECASE)
 _DECIDING: Final = re.compile("action|answer|decision|outcome|status", re.IGNORECASE)
+_SUCCEEDING: Final = re.compile("(is_?)?(ok|success|approved|accepted)", re.IGNORECASE)
 
 
 def expresses_refusal(fields: Mapping[str, str]) -> bool:
@@ -27,6 +28,8 @@ def looks_like_refusal(result: object) -> bool:
     if isinstance(result, str):
         return result.lower() == "no" or _REFUSING.fullmatch(result) is not None
     if isinstance(result, Mapping):
+        if any(value is False and _SUCCEEDING.fullmatch(str(name)) for name, value in result.items()):
+            return True
         # Numbers and lists are usually a report, as in {"accepted": 40, "rejected": 2}.
         return expresses_refusal(
             {str(name): str(value) for name, value in result.items() if isinstance(value, str | bool) and value != ""}

@@ -223,7 +223,10 @@ def _value(text: str, option: str, what: str) -> Any:
     except GivenTwice as error:
         raise Usage(f"{option}: {error}") from error
     except ValueError as error:
-        raise Usage(f"{option}: {what} is not JSON ({error}); quote it for the shell") from error
+        raise Usage(
+            f"{option}: {what} is not JSON ({error}); put double quotes around each string, and single quotes around "
+            "the whole value for the shell"
+        ) from error
 
 
 def _read(file: str) -> dict[str, Any]:

@@ -69,6 +69,8 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
         print_as_asked(arguments, txn)
         if not arguments.json:
             print(f"recorded; the participant was not told. {_if_not_done_yet(txn, arguments.outcome)}")
+            if is_saga(txn):
+                print("Take a new backup. After restoring an older one, Outlast could repeat the work that you did")
         return OK
     if not can_tell:
         trouble = "--tell cannot run a saga step"
@@ -96,6 +98,8 @@ def _if_not_done_yet(txn: dict[str, Any], outcome: str) -> str:
     """What remains to be done after a resolution. Most operators have done the work, and must not repeat it."""
     if not is_saga(txn):
         return "If you have not ended the branch in its database yet, do so now, or run this again with --tell"
+    if outcome == "commit" and txn["decision"] == "abort":
+        return "The saga has aborted, but Outlast will not compensate this step, so the step's effects remain"
     if outcome == "commit":
         return "Outlast will not run the step, so if it is not done yet, perform it manually"
     return (
@@ -148,8 +152,9 @@ async def _tell(
     url = str(participant(answer)["url"])
     body = {"gid": txn["gid"], "branch": arguments.branch, "epoch": txn["epoch"]}
     call = "undo" if is_saga(txn) else arguments.outcome
+    action = "compensation" if is_saga(txn) else arguments.outcome
     told: dict[str, Any] = {"participant": name, "status": None, "state": None, "trouble": None}
-    still_owed = f"The nodes will not retry the {call}, so " + (
+    still_owed = f"The nodes will not retry the {action}, so " + (
         "check whether the step has been compensated, and otherwise compensate it manually"
         if is_saga(txn)
         else f"run this command again once {name} works"
@@ -160,7 +165,7 @@ async def _tell(
             heard = await direct.once("POST", f"{url}/{call}", body=body, within_s=PATIENCE_S)
     except Unreachable as error:
         told["trouble"], status = str(error), UNKNOWN
-        said = f"recorded; the {call} was sent to {name}, but its result is unknown: {error}. {still_owed}"
+        said = f"recorded; the {action} was sent to {name}, but its result is unknown: {error}. {still_owed}"
     else:
         told["status"] = heard.status
         state = heard.body.get("state") if isinstance(heard.body, dict) else None
@@ -172,14 +177,14 @@ async def _tell(
                 "records once a saga has ended. If the step took effect and has not been compensated, do that manually"
             )
         elif heard.status == 200:
-            status, said = OK, f"recorded, and {name} has applied it"
+            status, said = OK, f"recorded, and {name} has applied the {action}"
         elif heard.status == 409:
             status = FAILED
             said = f"recorded, but {name} reports that its branch is {state}, and changed nothing: inspect its database"
         else:
             told["trouble"] = heard.trouble
             status = UNKNOWN
-            said = f"recorded; the {call} was sent to {name}, which responded: {heard.trouble}. {still_owed}"
+            said = f"recorded; the {action} was sent to {name}, which responded: {heard.trouble}. {still_owed}"
     return _report(arguments, txn, told, said, status)
 
 

@@ -22,6 +22,7 @@ from ...reading.json_text import json_value
 from ...serving.large_work import aside
 from ...serving.request_heads import Head
 from ..exchange import HttpResponse, Request, Route, Stream, answer, problem, refusal
+from ..ignored_input import WARNING_HEADER
 from ..parsing.fields import only, seconds
 from ..rendering import date, transaction
 from .route_group import RouteGroup
@@ -34,6 +35,7 @@ _ADDRESS: Final = "/v1/transactions/{gid}/branches/{branch}/address"
 _LINK_ERRORS: Final = {
     "malformed": 'the body must be a JSON object, such as {} or {"refused": "REASON"}',
     "misplaced_field": 'send the refusal in the body, as {"refused": "REASON"}, not in the query string',
+    "invalid_note": 'refused must be a short text that gives the reason, as in {"refused": "REASON"}',
     "not_open": "this step is not waiting for an answer",
     "not_refusable": "this step can be completed, but not refused",
 }
@@ -133,7 +135,11 @@ class SignedLinks(RouteGroup):
         except OutlastError as error:
             told = refusal(error)
         if told.status == 200:
-            return answer({}) if request.method == "POST" else told
+            if request.method != "POST":
+                return told
+            empty = answer({})
+            warning = {name: value for name, value in told.headers.items() if name == WARNING_HEADER}
+            return HttpResponse(empty.status, {**empty.headers, **warning}, empty.body)
         kept = {name: value for name, value in told.headers.items() if name == "Retry-After"}
         code = told.headers.get("Outlast-Code", "internal")
         detail = _LINK_ERRORS.get(code, "see `code` for the cause. Requests with a signed link get no further details")

@@ -188,6 +188,10 @@ async def test_a_result_that_looks_like_a_refusal_approves_with_a_warning(
         return states(await shop.show(gid))["parcel"] == "started"
 
     await eventually(is_waiting)
+    link = (await shop.call("POST", f"/v1/transactions/{gid}/branches/parcel/address")).json["path"]
+    reply = await shop.call("POST", link, {"result": result})
+    assert (reply.json, "Outlast-Warning" in reply.headers) == ({}, warns)
+
     reply = await shop.call("POST", f"/v1/transactions/{gid}/branches/parcel/complete", {"result": result})
     assert reply.json["decision"] == "commit"
     warning = f"the step parcel of {gid} was approved, although"

@@ -503,7 +503,7 @@ async def test_a_started_step_is_completed_by_a_request_that_can_be_repeated(sho
     await shop.ended(gid)
     assert shop.server.heard[-1].body["payload"] == "signed"
     assert (await complete(gid, "b", result=b'"signed"')).gid == gid
-    for name, result, why in (("b", b"1", "done already"), ("a", None, "done already")):
+    for name, result, why in (("b", b"1", "already done"), ("a", None, "already done")):
         with pytest.raises(Conflict, match=why):
             await complete(gid, name, result=result)
     with pytest.raises(NotFound, match="its branches are: a, b, c"):
@@ -564,7 +564,7 @@ async def test_refusing_a_started_step_compensates_it_and_the_earlier_steps(shop
         assert (txn.decision, txn.reason) == (ABORT, "b refused: nobody signs this")
     await shop.ended(gid)
     assert shop.heard == ["do a", "do b", "undo b", "undo a"], "b has left something when it started"
-    with pytest.raises(Conflict, match="undone already"):
+    with pytest.raises(Conflict, match="the saga has aborted"):
         await shop.led.requests.complete(gid, "b")
 
 

@@ -354,7 +354,7 @@ async def test_acknowledging_several_transactions_reports_those_that_were_refuse
 @pytest.mark.parametrize(
     ("rule", "status", "says"),
     [
-        (saying({"state": "aborted"}), 0, "mad has applied it"),
+        (saying({"state": "aborted"}), 0, "mad has applied the abort"),
         (saying({"state": "committed"}, status=409), 1, "its branch is committed, and changed nothing"),
         (lambda _: http(500), 3, "the abort was sent to mad, which responded"),
         (lambda _: None, 3, "its result is unknown"),
@@ -427,7 +427,7 @@ async def test_tell_does_not_report_a_compensation_that_the_participant_no_longe
     await node.call("POST", f"/v1/transactions/{gid}/abort")
     command = ("resolve", gid, "--branch", "bank", "--abort")
     got, _, err = await tx(*command, "--tell")
-    assert (got, "The nodes will not retry the undo" in err) == (3, True)
+    assert (got, "The nodes will not retry the compensation" in err) == (3, True)
     assert "--tell" not in (await tx(*command))[1], "after a manual compensation, that would compensate twice"
     assert (await node.call("GET", f"/v1/transactions/{gid}?wait=ended")).json["ended_at"]
 

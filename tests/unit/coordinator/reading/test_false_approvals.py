@@ -7,7 +7,16 @@ from outlast.coordinator.reading.false_approvals import looks_like_refusal
 
 @pytest.mark.parametrize(
     "result",
-    [False, "No", "rejected", {"approved": False}, {"refused": "too late"}, {"status": "DECLINED", "by": "finance"}],
+    [
+        False,
+        "No",
+        "rejected",
+        {"approved": False},
+        {"ok": False},
+        {"is_approved": False},
+        {"refused": "too late"},
+        {"status": "DECLINED", "by": "finance"},
+    ],
 )
 def test_a_negative_answer_looks_like_a_refusal(result):
     assert looks_like_refusal(result)
