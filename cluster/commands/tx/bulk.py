@@ -1,9 +1,12 @@
 """Applies one action to many transactions: asks for confirmation, sends the requests, and prints the results."""
 
 import asyncio
+import signal
 import sys
+import threading
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from itertools import islice
 from typing import Final
 
@@ -26,8 +29,18 @@ def objection(found: str, question: str) -> str | None:
     """Ask for confirmation. Returns None if it is given, and otherwise the end of the error message."""
     if not sys.stdin.isatty():
         return f", because there is no terminal to ask for confirmation: pass --yes. {found}"
-    print(f"{found}\n{question} [y/N] ", end="", file=sys.stderr, flush=True)
-    return None if sys.stdin.readline().strip().lower() in ("y", "yes") else ""
+    with _interruptible():
+        print(f"{found}\n{question} [y/N] ", end="", file=sys.stderr, flush=True)
+        return None if sys.stdin.readline().strip().lower() in ("y", "yes") else ""
+
+
+@contextmanager
+def _interruptible() -> Iterator[None]:
+    """Let Ctrl-C interrupt blocking code. asyncio's handler would only cancel the task at its next `await`."""
+    with ExitStack() as cleanup:
+        if threading.current_thread() is threading.main_thread():
+            cleanup.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
+        yield
 
 
 def some(names: Iterable[str], *, separator: str = ", ") -> str:

@@ -4,6 +4,8 @@ import asyncio
 import json
 import os
 import re
+import signal
+import sys
 from typing import Any
 
 import pytest
@@ -399,13 +401,9 @@ async def test_tell_does_not_report_success_for_a_saga_step_that_it_cannot_run(
 
 @pytest.mark.parametrize(("typed", "status", "is_resolved"), [(b"\n", 1, False), (b"y\n", 3, True)])
 async def test_tell_asks_at_a_terminal_before_it_skips_a_saga_step(
-    node, tx, scripted, monkeypatch, typed, status, is_resolved
+    node, tx, failing_saga, monkeypatch, typed, status, is_resolved
 ):
-    scripted.rule = lambda _: http(500)
-    await node.register("mail", scripted.url)
-    saga = {"protocol": "saga", "wait": "none", "branches": [{"participant": "mail", "kind": "retry"}]}
-    gid = (await node.call("POST", "/v1/transactions", saga)).json["gid"]
-    await eventually(lambda: scripted.heard)
+    gid = failing_saga
     controller, device = os.openpty()
     with os.fdopen(controller, "wb", buffering=0) as keyboard, os.fdopen(device) as terminal:
         keyboard.write(typed)
@@ -413,6 +411,32 @@ async def test_tell_asks_at_a_terminal_before_it_skips_a_saga_step(
         got, _, err = await tx("resolve", gid, "--branch", "mail", "--commit", "--tell")
     assert (got, "Record the step as done anyway?" in err) == (status, True)
     assert ("resolved" in (await node.show(gid))["branches"][0]) == is_resolved
+
+
+@pytest.fixture
+async def failing_saga(node, scripted):
+    scripted.rule = lambda _: http(500)
+    await node.register("mail", scripted.url)
+    saga = {"protocol": "saga", "wait": "none", "branches": [{"participant": "mail", "kind": "retry"}]}
+    gid = (await node.call("POST", "/v1/transactions", saga)).json["gid"]
+    await eventually(lambda: scripted.heard)
+    return gid
+
+
+@pytest.mark.slow
+async def test_one_interrupt_ends_the_confirmation_prompt(node, failing_saga):
+    command = ("tx", "resolve", failing_saga, "--branch", "mail", "--commit", "--tell", "--url", node.url)
+    controller, device = os.openpty()
+    with os.fdopen(controller), os.fdopen(device) as terminal:
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "outlast.cluster.cli", *command, stdin=terminal, stderr=asyncio.subprocess.PIPE
+        )
+        async with asyncio.timeout(60):
+            await process.stderr.readuntil(b"[y/N] ")
+            process.send_signal(signal.SIGINT)
+            _, err = await process.communicate()
+    assert (process.returncode, err.strip()) == (130, b"outlast: interrupted")
+    assert "resolved" not in (await node.show(failing_saga))["branches"][0]
 
 
 @pytest.mark.parametrize(("records", "status"), [([], 3), ([{"branch": "bank", "state": "done"}], 0)])
