@@ -253,9 +253,10 @@ class Caller:
         changes = method not in ("GET", "HEAD")
         said = skipped = ""
         urls = list(self.urls)
+        least_s = _LEAST_TRY_S
         while urls:
             left_s = deadline_s - time.monotonic()
-            if left_s <= (_LEAST_TRY_S if tries or refusals else 0.0):
+            if left_s <= (least_s if tries or refusals else 0.0):
                 break
             url = urls[tries % len(urls)]
             try:
@@ -278,6 +279,9 @@ class Caller:
                     return _conclusive(last, perhaps_done=perhaps_done)
                 perhaps_done |= changes and may_have_been_done(last.status, last.code)
                 said = f"; a node had responded earlier: {last.trouble}"
+                if last.code == "not_known_yet":
+                    # Nodes wait before they send this. A shorter attempt would make a healthy node look unresponsive.
+                    least_s = _LEAST_TRY_S + left_s - (deadline_s - time.monotonic())
                 if last.status == 429:
                     refusals += 1
                     pause_s = jittered_s(_RNG, last.retry_after_s or 0.0, refusals)

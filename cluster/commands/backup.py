@@ -188,7 +188,7 @@ _LOST_KEYS: Final = (
 
 _LOST_ANSWERS: Final = (
     "approvals, refusals and manual resolutions that were recorded after the backup may be lost. If you have run "
-    "`outlast tx resolve` on a saga since then, check whether the cluster repeats the work that you did manually"
+    "`outlast tx resolve` on a saga since then, the cluster may repeat your manual work, so check the data"
 )
 
 _ONE_SIDED: Final = (

@@ -29,7 +29,7 @@ _NAME_LENGTH_MAX: Final = 40
 
 
 class IgnoredInput:
-    """What a node ignores in the requests with one head. It is false if none of them can need a warning."""
+    """What a node ignores in the requests with one head. An instance is falsy if no warning is possible."""
 
     def __init__(self, head: Head) -> None:
         self._parameters: list[str] = []

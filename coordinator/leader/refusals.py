@@ -6,6 +6,7 @@ refusal states the current state, that nothing was done, and what the caller can
 
 from ..errors import Conflict, Gone, NotFound, NotKnownYet, Unprocessable
 from ..ledger.compressed_results import result_of
+from ..protocol.messages import Started
 from ..protocol.registry import owed_branches
 from ..protocol.transaction import Branch, Decision, StepKind, Tally, Transaction, VoteKind
 from ..reading.names import fault_of
@@ -43,10 +44,15 @@ def is_resolved(txn: Transaction, name: str, outcome: Decision, tally: Tally) ->
         )
     is_asked = txn.closing is not None and branch.kind is StepKind.PIVOT
     if txn.decision is None and not is_asked:
-        hint = ". To approve or refuse a waiting step, use `outlast tx complete`" if name in tally.steps else ""
+        if type(tally.steps.get(name)) is Started:
+            raise Conflict(
+                f"the step {name} of {txn.gid} is waiting for an answer: approve or refuse it with `outlast tx "
+                f"complete`, instead of resolving it{nothing}",
+                code="not_decided",
+            )
         raise Conflict(
             f"{txn.gid} is {txn.state}: a branch can be resolved only after the decision, so abort the transaction "
-            f"first (outlast tx abort {txn.gid}){nothing}{hint}",
+            f"first (outlast tx abort {txn.gid}){nothing}",
             code="not_decided",
         )
     why = _not_owed(txn, branch, tally)

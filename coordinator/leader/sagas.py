@@ -22,7 +22,7 @@ _log = logging.getLogger(__name__)
 
 
 class _ResultLost(Misread):
-    """A step's result is not in the ledger. Before a restore it may have been, so later steps may have been sent."""
+    """The ledger lacks a step's result. Before a restore, the cluster may have sent later steps with that result."""
 
 
 class Sagas:
@@ -73,7 +73,7 @@ class Sagas:
         except Misread as error:
             if type(message) is not Undo or not (message.acknowledged or isinstance(error, _ResultLost)):
                 raise
-            payload = b"null"  # as for a saga that the backup lacks, the participant uses the payload that it stored
+            payload = b"null"  # the participant compensates with the payload that it stored
         if type(message) is Undo:
             branch = _branch(txn, message.branch)
             if branch.compressed is not None:

@@ -11,7 +11,7 @@ saga make progress. Waits keep their due times, but no wait lasts longer from no
 from collections.abc import Sequence
 from typing import Final
 
-from ..protocol.entries import Begun, BranchVote, Closing, Decided, Header, Progressed, Reconciled
+from ..protocol.entries import Begun, BranchPlan, BranchVote, Closing, Decided, Header, Progressed, Reconciled
 from ..protocol.record import replace
 from ..protocol.registry import PROTOCOLS, SAGA
 from ..protocol.transaction import LAST_MS, Branch, Decision, StepKind, Transaction
@@ -43,6 +43,16 @@ def caught_up(txn: Transaction, entry: Reconciled, header: Header) -> Transactio
             # The pivot may be done, so its participant must be asked first.
             txn = _evolve(txn, Closing(gid=txn.gid, reason=reason), header) or txn
     return txn
+
+
+def with_new_payloads(txn: Transaction, plans: Sequence[BranchPlan]) -> Transaction:
+    """Replace the payloads that referred to lost results (see `coordinator.restore.lost_results`)."""
+    payloads = {plan.name: plan.payload for plan in plans}
+    branches = [
+        replace(branch, payload=payloads[branch.name]) if branch.name in payloads and branch.payload else branch
+        for branch in txn.branches
+    ]
+    return replace(txn, branches=tuple(branches))
 
 
 def with_rebased_waits(txn: Transaction, time: LogTime) -> Transaction:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from outlast.cluster.replication.log import NeedsNewer
 
-from ..levels import KEYS_WITHOUT_OUTCOME, REBASED_WAITS
+from ..levels import KEYS_WITHOUT_OUTCOME, LOST_RESULTS, REBASED_WAITS
 from ..protocol.entries import (
     BranchVote,
     CopyInstalled,
@@ -32,7 +32,7 @@ from ..protocol.transaction import Transaction, VoteKind
 from ..reading.json_text import Malformed
 from ..reading.names import DELIVERED
 from .backup_file import NO_DIGEST, chained
-from .found_sagas import caught_up, found_saga, is_saga, with_rebased_waits
+from .found_sagas import caught_up, found_saga, is_saga, with_new_payloads, with_rebased_waits
 from .generated_keys import given
 from .lost_range import EPOCH_MARGIN, EPOCH_MAX, LostRange, first_of, last_of
 from .verdicts import Applied, Verdict
@@ -238,6 +238,8 @@ def _catch_up(ledger: "Ledger", header: Header, entry: Reconciled, number: int, 
             return Applied(entry=entry, verdict=Verdict.UNCHANGED, txn=before)
         _drop_without_outcome(ledger, header, number, before)
         return Applied(entry=entry, verdict=Verdict.APPLIED)
+    if ledger.level >= LOST_RESULTS:
+        before = with_new_payloads(before, entry.branches)
     rebased = with_rebased_waits(before, ledger.time) if ledger.level >= REBASED_WAITS else before
     return _store(ledger, entry, number, caught_up(rebased, entry, header))
 

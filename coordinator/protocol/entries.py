@@ -270,9 +270,10 @@ class Reconciled(Record, frozen=True, tag=14):
 
     decision: None if the transaction has ended with an unknown outcome. It then leaves the ledger as if it had expired.
     branches, votes: the branches that must receive the decision, if the ledger does not know them; payloads are empty.
-        For a saga, `votes` holds all findings about its steps (see `coordinator.ledger.found_sagas`).
+        For a saga, `votes` holds all findings about its steps (see `coordinator.ledger.found_sagas`). If the ledger
+        knows the saga, `branches` holds the steps whose payloads are replaced.
     goes_on: the transaction is a saga that stays in the ledger and continues without a new decision.
-    hazard: an excluded participant, or a deleted record, might have contradicted these findings.
+    hazard: an excluded participant, a deleted record or a lost approval might have contradicted these findings.
     """
 
     gid: str

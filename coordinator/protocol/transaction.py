@@ -81,7 +81,8 @@ class Heuristic(StrEnum):
 
     CONTRADICTED: a participant reports a state that contradicts the decision; an operator must investigate.
     MIXED: a branch was resolved by hand against the decision.
-    HAZARD: a restore aborted or resumed it without the records of a participant, whose data may disagree.
+    HAZARD: a restore aborted or resumed it without the records of a participant, whose data may disagree, or
+        aborted a saga that a lost approval may have committed.
     INCOMPLETE: a restore found a committed saga that the backup lacked; steps after the decision may never be done.
     RESOLVED: a branch was resolved by hand in line with the decision.
     """

@@ -23,8 +23,6 @@ from typing import Final
 from ..protocol.entries import BranchPlan, BranchVote, Reconciled
 from ..protocol.registry import deciding_steps
 from ..protocol.transaction import Branch, Decision, StepKind, Transaction, VoteKind, all_before
-from ..reading.json_text import json_value
-from ..reading.references import may_refer, references
 from .reconcile import EXCLUDED, Judgement, ParticipantRecords, RecordedStep, Wait, with_caveat
 
 _STEP, _PIVOT, _RETRY, _WAIT = StepKind.STEP, StepKind.PIVOT, StepKind.RETRY, StepKind.WAIT
@@ -34,8 +32,6 @@ _BEGUN: Final = ("done", "started", "begun")
 _NEVER: Final = ("undone", "refused", "refusing")
 """The states of the steps of an aborted saga. `refusing` means that some work is left to compensate."""
 _TO_UNDO: Final = (*_BEGUN, "refusing")
-
-_RESULT_LOST: Final = "result_lost: the step was completed after the backup, and the restore could not find its result"
 
 
 # ---------------------------------------------------------------------------------------------- sagas in the backup
@@ -131,7 +127,6 @@ def _votes(
     over = _behind(txn.branches, [name for name, state in states.items() if state == "undone"])
     commits, aborts = decision is Decision.COMMIT, decision is Decision.ABORT
     decides = {branch.name for branch in deciding_steps(txn)} if commits else set()
-    needed = set() if ended else _results_needed(txn)
     votes = []
     for branch in txn.branches:
         name, state = branch.name, states.get(branch.name)
@@ -140,16 +135,8 @@ def _votes(
         elif aborts and (state == "undone" or name in over or (ended and branch.kind is _STEP)):
             votes.append(BranchVote(branch=name, vote=_UNDONE))
         elif name in decides or (commits and ended) or state == "done" or name in passed:
-            # Only the lost cluster knew an approval's result. Without a reason, later steps would get null for it.
-            is_lost = name in needed and state != "done" and branch.vote is None
-            votes.append(BranchVote(branch=name, vote=_DONE, reason=_RESULT_LOST if is_lost else None))
+            votes.append(BranchVote(branch=name, vote=_DONE))
     return tuple(votes)
-
-
-def _results_needed(txn: Transaction) -> set[str]:
-    """The steps whose results other steps refer to."""
-    payloads = [branch.payload for branch in txn.branches if branch.payload and may_refer(branch.payload)]
-    return {reference.step for payload in payloads for reference in references(json_value(payload))}
 
 
 def _before(branches: Iterable[Branch | RecordedStep], reached: Iterable[str]) -> set[str]:
@@ -209,8 +196,20 @@ def decide_unseen_saga(gid: str, told: Mapping[str, ParticipantRecords | None], 
             for step in left.values()
         ),
         votes=tuple(BranchVote(branch=name, vote=_DONE) for name in left if name in _done(steps)),
+        hazard=decision is Decision.ABORT and _may_have_been_approved(steps),
     )
     return with_caveat(rebuilt, without)
+
+
+def _may_have_been_approved(steps: Collection[RecordedStep]) -> bool:
+    """Whether only approvals were missing for the commit. Participants cannot tell whether those were given.
+
+    A saga with a waiting pivot is not at risk, because it is not compensated until the pivot is refused.
+    """
+    if any(step.state in _NEVER or step.kind is _PIVOT for step in steps):
+        return False
+    waiting = {step.name for step in steps if step.state == "started"}
+    return len(_done(steps) | waiting) >= max(step.deciding for step in steps)
 
 
 def _done(steps: Collection[RecordedStep]) -> set[str]:
@@ -235,7 +234,4 @@ def _decision_unseen(steps: Collection[RecordedStep]) -> tuple[Decision, str]:
     is_whole = len(_done(steps)) >= max((step.deciding for step in steps), default=1)
     if is_whole and not any(step.state in _NEVER for step in steps):
         return Decision.COMMIT, "all steps needed for the commit are done"
-    return (
-        Decision.ABORT,
-        "the backup has no decision for it, and some steps that it needs in order to commit are not done",
-    )
+    return Decision.ABORT, "the backup has no decision for it, and the participants' records do not show a commit"

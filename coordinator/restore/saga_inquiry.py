@@ -23,13 +23,14 @@ from ..ledger.compressed_results import lean
 from ..ledger.ledger import Ledger
 from ..ledger.lost_range import LostRange
 from ..ledger.verdicts import Participant
-from ..levels import SAGAS
+from ..levels import LOST_RESULTS, SAGAS
 from ..protocol.entries import Reconciled
 from ..protocol.messages import Gid
 from ..protocol.record import replace
 from ..protocol.registry import SAGA
 from ..protocol.transaction import Transaction, VoteKind
 from ..wire import NO_SUCH_CALL
+from .lost_results import with_lost_results
 from .questions import NoAnswer, ParticipantQueries
 from .reconcile import Judgement, ParticipantRecords, Wait
 from .reconcile_sagas import decide_saga, decide_unseen_saga
@@ -214,6 +215,8 @@ class SagaInquiry:
         judgement = decide_saga(txn, answers, without)
         if not isinstance(judgement, Reconciled):
             return txn.gid, judgement
+        if self._ledger.level >= LOST_RESULTS:
+            judgement = with_lost_results(txn, judgement, answers.values())
         new = {vote.branch for vote in judgement.votes if vote.vote is VoteKind.DONE}
         new -= {branch.name for branch in txn.branches if branch.vote is VoteKind.DONE}
         names = {

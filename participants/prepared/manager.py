@@ -142,7 +142,7 @@ class PreparedManager:
 
     batch_limit: int = 1
     batches_at_once: int = 8192
-    """The default `waiting_limit`. The server reserves part of it for decisions, which release locks."""
+    """High enough that branches wait for their locks, not for a turn. The server reserves some turns for commits."""
 
     def __init__(self, database: PreparedDatabase, settings: PreparedSettings) -> None:
         self.database: Final = database

@@ -79,7 +79,7 @@ function heuristic(txn) {
   return {
     contradicted: "A participant reports a state that contradicts the decision. Inspect its database.",
     mixed: `A branch was resolved manually, contrary to the decision.${seen}`,
-    hazard: `A restore aborted or resumed this transaction without the records of one of the participants. That participant's data may contradict what is shown here. Check the data.${seen}`,
+    hazard: `A restore aborted or resumed this transaction without a participant's records, or without knowing whether a step had been approved. The original outcome may differ from what is shown here. Check the data.${seen}`,
     incomplete: `This saga was recovered after a restore. Its last steps may never run.${seen}`,
     resolved: `A branch was resolved manually, in line with the decision.${seen}`,
   }[txn.heuristic];

@@ -207,6 +207,18 @@ async def test_a_result_that_looks_like_a_refusal_approves_with_a_warning(
     assert "secret" not in caplog.text
 
 
+async def test_resolving_a_waiting_step_points_to_tx_complete(shop, scripted):
+    scripted.rule = about("parcel", saying({"state": "started"}))
+    gid = (await begun(shop, wait="none")).json["gid"]
+
+    async def is_explained():
+        reply = await shop.call("POST", f"/v1/transactions/{gid}/resolve", {"branch": "parcel", "outcome": "commit"})
+        assert reply.code == "not_decided"
+        return "`outlast tx complete`" in reply.json["detail"]
+
+    await eventually(is_explained)
+
+
 async def test_a_started_step_can_be_refused(shop, scripted):
     scripted.rule = about("parcel", saying({"state": "started"}))
     gid = (await begun(shop, wait="none")).json["gid"]

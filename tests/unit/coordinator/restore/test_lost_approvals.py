@@ -95,22 +95,25 @@ class TestLostResult:
             assert (await ended(life, gid))["state"] == "aborted"
         assert office.work() == set()
 
-    async def test_a_waiting_step_that_used_it_is_compensated(self, tmp_path, value):
-        gid, office = await lose_after_approval(tmp_path, step("review", waits=True, value=value))
-        async with Life(office) as life:
-            await life.restore()
-            await life.register()
-            assert "result_lost" in (await ended(life, gid))["reason"]
-        assert office.work() == set()
-
-    async def test_a_waiting_pivot_that_used_it_still_decides_the_saga(self, tmp_path, value):
-        gid, office = await lose_after_approval(tmp_path, step("review", kind="pivot", waits=True, value=value))
+    @pytest.mark.parametrize("kind", ["step", "pivot", "retry"])
+    async def test_a_waiting_step_that_used_it_can_be_approved(self, tmp_path, value, kind):
+        gid, office = await lose_after_approval(tmp_path, step("review", kind=kind, waits=True, value=value))
         async with Life(office) as life:
             await life.restore()
             await life.register()
             await answer(life, gid, "review", {})
             assert (await ended(life, gid))["state"] == "committed"
         assert office.work() == {"approval", "review"}
+
+    @pytest.mark.parametrize("kind", ["step", "pivot"])
+    async def test_a_waiting_step_that_used_it_can_be_refused(self, tmp_path, value, kind):
+        gid, office = await lose_after_approval(tmp_path, step("review", kind=kind, waits=True, value=value))
+        async with Life(office) as life:
+            await life.restore()
+            await life.register()
+            await answer(life, gid, "review", {"refused": "no"})
+            assert (await ended(life, gid))["reason"] == "review refused: no"
+        assert office.work() == set()
 
     @pytest.mark.parametrize("kind", ["step", "pivot"])
     async def test_a_step_that_needs_it_aborts_the_saga(self, tmp_path, value, kind):
@@ -167,3 +170,16 @@ def test_a_rebuilt_saga_whose_pivot_has_started_waits_only_for_the_pivot():
         txn = rebuilt((*earlier, "started"))
         assert (txn.decision, txn.closing is not None) == (None, True), earlier
         assert [branch.name for branch in txn.branches if branch.vote is not VoteKind.DONE] == ["pay"], earlier
+
+
+@pytest.mark.parametrize(
+    ("state", "deciding", "hazard"),
+    [("started", 2, True), ("started", 3, False), ("undone", 2, False), ("begun", 2, False)],
+)
+def test_the_abort_of_a_rebuilt_saga_is_a_hazard_if_a_lost_approval_may_have_committed_it(state, deciding, hazard):
+    steps = (
+        RecordedStep(name="fee", state="done", deciding=deciding),
+        RecordedStep(name="approval", state=state, after=("fee",), deciding=deciding),
+    )
+    entry = decide_unseen_saga("m-1-1", {"a": ParticipantRecords(steps=steps)}, set())
+    assert (entry.decision, entry.hazard) == (Decision.ABORT, hazard)
