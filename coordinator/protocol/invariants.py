@@ -11,7 +11,7 @@ from typing import Final
 from .effects import Effect, Send, SetDeadline, TellClient
 from .messages import Abort, Commit, Do, Halt, Prepare, Undo
 from .record import replace
-from .registry import SAGA
+from .registry import SAGA, deciding_steps
 from .transaction import Branch, Decision, StepKind, Transaction, VoteKind
 
 _DONE, _REFUSED, _UNDONE = VoteKind.DONE, VoteKind.REFUSED, VoteKind.UNDONE
@@ -231,9 +231,12 @@ def _owed_to_saga(txn: Transaction, effects: Collection[Effect]) -> Iterator[str
             yield f"{name} is owed for longer than the saga may take"
         if not limited and effect.expires_at is not None:
             yield f"{name} is owed until a date, and has to be told whenever that is"
+    # The last approval is logged before the commit, which the leader then proposes without waiting for anything.
+    can_commit = txn.decision is None and all(branch.vote is _DONE for branch in deciding_steps(txn))
     if (
         txn.ended_at is None
         and txn.closing is None
+        and not can_commit
         and not any(isinstance(each, Send | SetDeadline) for each in effects)
     ):
         yield "nothing is owed, and it has not ended"

@@ -2,7 +2,8 @@
 
 Leaders are deposed, messages are delayed and duplicated, and a deadline or cancellation can come at any moment. At some
 point a backup is taken; later the cluster is lost and restored from it. In the end an aborted saga must have no
-remaining steps, a committed saga must lack none, and a commit that a client was told of must not be compensated.
+remaining steps, a committed saga must lack none, and a commit that a client was told of must not be compensated,
+unless it depended on an approval that only the lost cluster knew, and the saga is marked as a hazard.
 """
 
 import random
@@ -13,9 +14,10 @@ import pytest
 from outlast.coordinator.ledger.found_sagas import caught_up, found_saga
 from outlast.coordinator.protocol.entries import Begun, BranchPlan, BranchVote, Header, Progressed, Reconciled
 from outlast.coordinator.protocol.invariants import check, check_owed
-from outlast.coordinator.protocol.messages import Do, Done, Refused, Stamp, Undo
+from outlast.coordinator.protocol.messages import Do, Done, Refused, Stamp, Started, Undo
 from outlast.coordinator.protocol.saga import Saga, next_date
 from outlast.coordinator.protocol.transaction import NOTHING_HEARD, Decision, StepKind, VoteKind
+from outlast.coordinator.restore import reconcile_sagas
 from outlast.coordinator.restore.reconcile import ParticipantRecords as Said
 from outlast.coordinator.restore.reconcile import RecordedStep, Wait
 from outlast.coordinator.restore.reconcile_sagas import decide_saga, decide_unseen_saga
@@ -27,6 +29,7 @@ GID = "m-1-1"
 STEP, PIVOT, RETRY, WAIT = StepKind
 COMMIT, ABORT = Decision
 RULES = Saga()
+IN_EFFECT = (StepState.DONE, StepState.STARTED)
 PLANS = [
     {"a": (STEP, ""), "b": (STEP, "a"), "c": (STEP, "a"), "p": (PIVOT, "bc"), "r": (RETRY, "p"), "s": (RETRY, "r")},
     {"a": (STEP, ""), "b": (STEP, ""), "c": (STEP, "ab")},
@@ -37,14 +40,20 @@ PLANS = [
 
 
 class Life:
-    """One saga. `asks`: whether its participants are asked after the restore."""
+    """One saga.
 
-    def __init__(self, seed, *, asks=True):
+    asks: whether its participants are asked after the restore.
+    approvals: whether some steps wait for an approver, who gives the same answer if asked again.
+    """
+
+    def __init__(self, seed, *, asks=True, approvals=False):
         self.rng = random.Random(seed)
         self.asks = asks
         self.plan = self.rng.choice(PLANS)
         self.refuses = {name for name, (kind, _) in self.plan.items() if kind is not RETRY and self.rng.random() < 0.12}
         self.parts = {name: StepRecord() for name, (kind, _) in self.plan.items() if kind is not WAIT}
+        self.approvals = {name for name in self.parts if approvals and self.rng.random() < 0.4}
+        self.hazard = False
         self.ended = dict.fromkeys(self.parts, Sagas())
         self.epoch, self.seen, self.at = 1, dict.fromkeys(self.parts, 1), 100
         self.tally, self.expired, self.net, self.past = NOTHING_HEARD, False, [], []
@@ -89,15 +98,16 @@ class Life:
             self.parts[name], Horizon(epoch=self.seen[name]), self.ended[name], message, Stamp(epoch=epoch)
         )
         if told.work is StepWork.RUN:
-            outcome = (
-                Refused(gid=GID, branch=name, reason="no")
-                if name in self.refuses
-                else Done(gid=GID, branch=name, result=name.encode())
-            )
+            if name in self.approvals:
+                outcome = Started(gid=GID, branch=name)
+            elif name in self.refuses:
+                outcome = Refused(gid=GID, branch=name, reason="no")
+            else:
+                outcome = Done(gid=GID, branch=name, result=name.encode())
             told = step_rules.finish(self.parts[name], message, outcome)
-        elif told.work is StepWork.UNDO and self.parts[name].state is StepState.DONE:
+        elif told.work is StepWork.UNDO and self.parts[name].state in IN_EFFECT:
             for other, (_, after) in self.plan.items():
-                if name in after and other in self.parts and self.parts[other].state is StepState.DONE:
+                if name in after and other in self.parts and self.parts[other].state in IN_EFFECT:
                     self.wrong.append("undone before what came after it")
         self.parts[name] = told.record
         if epoch == self.epoch and self.is_about_now(message):
@@ -106,6 +116,24 @@ class Life:
     def is_about_now(self, message):
         """A leader drops the messages that are owed no more, and their answers."""
         return isinstance(message, Undo) is (self.txn.decision is ABORT)
+
+    def approver_answers(self):
+        waiting = [
+            branch.name
+            for branch in self.txn.branches
+            if branch.vote is None and isinstance(self.tally.steps.get(branch.name), Started)
+        ]
+        if not waiting or self.txn.decision is ABORT:
+            return
+        name = self.rng.choice(waiting)
+        if name in self.refuses:
+            self.tally = self.tally.heard(Refused(gid=GID, branch=name, reason="no", started=True))
+        else:
+            approval = Progressed(gid=GID, votes=(BranchVote(branch=name, vote=VoteKind.DONE),))
+            self.become(RULES.evolve(self.txn, approval, self.header()))
+
+    def progress(self):
+        return [self.send, self.deliver, self.decide, *([self.approver_answers] if self.approvals else [])]
 
     def decide(self):
         proposed = RULES.decide(self.txn, self.tally, expired=self.expired)
@@ -157,6 +185,7 @@ class Life:
             entry = decide_unseen_saga(GID, told, frozenset())
             self.known = isinstance(entry, Reconciled)
             if self.known:
+                self.hazard = entry.hazard
                 self.become(found_saga(entry, 1, self.at))
             else:
                 assert entry == Wait(names=())
@@ -185,7 +214,7 @@ class Life:
     # ---------------------------------------------------------------------------------- from start to end
 
     def live(self):
-        often = [self.send, self.deliver, self.decide] * 6
+        often = self.progress() * 6
         seldom = [self.deposed_sends, self.deposed_sends, self.depose, self.list_of_open_sagas]
         if self.rng.random() < 0.4:
             seldom += [self.date_comes, self.somebody_cancels]
@@ -194,9 +223,11 @@ class Life:
         copy = None
         for _ in range(self.rng.randrange(60)):
             self.rng.choice(often + seldom)()
-        if self.rng.random() < 0.8:
+        if self.rng.random() < (0.5 if self.approvals else 0.8):
             copy = self.txn
-        for _ in range(self.rng.randrange(1, 60)):
+        for _ in range(self.rng.randrange(1, 300 if self.approvals else 60)):
+            if self.approvals and self.told is not None and self.rng.random() < 0.2:
+                break  # a lost approval matters most before the participants learn that the saga has ended
             self.rng.choice(often + seldom)()
         self.restore(copy)
         if self.known:
@@ -207,21 +238,23 @@ class Life:
         for _ in range(3000):
             if self.txn.ended_at is not None:
                 break
-            self.rng.choice(often := [self.send, self.deliver, self.decide])()
+            self.rng.choice(often := self.progress())()
             if not self.asks or any(branch.due_at == next_date(self.txn) for branch in self.txn.branches):
                 self.rng.choice([*often, self.date_comes])()
         if self.txn.ended_at is None:
             self.wrong.append("it never ends")
         for message, epoch in self.rng.sample(self.net, len(self.net)):
             self.receive(message, epoch)
-        done = {name for name, record in self.parts.items() if record.state is StepState.DONE}
+        done = {name for name, record in self.parts.items() if record.state in IN_EFFECT}
         gone = {name for name in self.parts if self.ended[name].ended(GID)}
         if self.txn.decision is ABORT and done:
             self.wrong.append("undone, and a step remains")
         wanted = {name for name in self.parts if copy is not None or self.plan[name][0] is not RETRY}
         if self.txn.decision is COMMIT and not wanted <= done | gone:
             self.wrong.append("committed, and a step is missing")
-        if self.told is COMMIT and self.txn.decision is ABORT:
+        if self.txn.decision is COMMIT and self.refuses & set(self.parts):
+            self.wrong.append("committed, although a step was refused")
+        if self.told is COMMIT and self.txn.decision is ABORT and not self.hazard:
             self.wrong.append("a client was told that it is committed, and it is undone")
 
 
@@ -234,8 +267,15 @@ def lives(count, **how):
 
 
 @pytest.mark.slow
-def test_a_restore_loses_no_money():
-    assert lives(1500) == {}
+@pytest.mark.parametrize("approvals", [False, True])
+def test_a_restore_loses_no_money(approvals):
+    assert lives(1500, approvals=approvals) == {}
+
+
+@pytest.mark.slow
+def test_the_test_catches_a_restore_that_overlooks_lost_approvals(monkeypatch):
+    monkeypatch.setattr(reconcile_sagas, "_may_have_been_approved", lambda _steps: False)
+    assert lives(1500, approvals=True)["a client was told that it is committed, and it is undone"]
 
 
 def test_the_test_catches_a_restore_that_asks_no_participant():
