@@ -346,11 +346,17 @@ def _refusal_from_wire(message: Request, body: dict[str, Any]) -> Refused:
     return Refused(gid=message.gid, branch=message.branch, reason=reason, retryable=bool(retryable))
 
 
+def why_result_lost(step: dict[str, Any]) -> str | None:
+    """A participant's reason for reporting a step as done without its result, or None if no result was lost."""
+    lost = step.get("result_lost")
+    # Some languages send every field of a struct, so an empty string means that nothing was lost.
+    return _text(lost) if step.get("state") == "done" and isinstance(lost, str) and lost.strip() else None
+
+
 def _step_from_wire(message: Do | Halt, body: dict[str, Any]) -> Answer:
     gid, branch, state = message.gid, message.branch, body.get("state")
-    # Some languages send every field of a struct, so an empty string means that nothing was lost.
-    if state == "done" and isinstance(lost := body.get("result_lost"), str) and lost.strip():
-        return Done(gid=gid, branch=branch, fault=_text(lost))
+    if (lost := why_result_lost(body)) is not None:
+        return Done(gid=gid, branch=branch, fault=lost)
     if state == "done":
         return Done(gid=gid, branch=branch, result=_result_from_wire(body))
     if state == "refused":

@@ -19,6 +19,7 @@ from ..protocol.transaction import StepKind
 from ..reading.addresses import is_loopback, why_unanswered
 from ..reading.json_text import Malformed, json_bytes, json_value, whole
 from ..reading.names import valid_participant
+from ..wire import why_result_lost
 from .reconcile import ParticipantRecords, RecordedStep
 
 _ANSWER_BYTES_MAX: Final = 8 << 20
@@ -41,13 +42,18 @@ class NoResponse(NoAnswer):
 
 
 class ListedBranch(NamedTuple):
-    """A branch that a participant lists. For a saga step, `step` is its record and `result` what it returned."""
+    """A branch that a participant lists.
+
+    For a saga step, `step` is its record, and `result` is what it returned. If the participant could not store the
+    result, `result_lost` says why.
+    """
 
     gid: str
     branch: str
     state: str
     step: RecordedStep | None = None
     result: bytes | None = None
+    result_lost: str | None = None
 
 
 class ParticipantQueries:
@@ -101,10 +107,10 @@ class ParticipantQueries:
             )
         return answers
 
-    async def results(self, participant: Participant, gid: str) -> Mapping[str, bytes]:
-        """The results of the saga's steps that are done at this participant. Raises `NoAnswer`."""
+    async def results(self, participant: Participant, gid: str) -> Mapping[str, ListedBranch]:
+        """The saga's steps at this participant that have a result or have lost it. Raises `NoAnswer`."""
         rows = self.rows(await self.get(participant, f"/branches?gid={quote(gid)}&results=true"))
-        return {row.branch: row.result for row in rows if row.gid == gid and row.result is not None}
+        return {row.branch: row for row in rows if row.gid == gid and (row.result is not None or row.result_lost)}
 
     def rows(self, body: dict[str, Any]) -> list[ListedBranch]:
         """The branches in a response, validated so that they can be logged. Raises `NoAnswer`."""
@@ -200,7 +206,7 @@ def _rows(body: dict[str, Any]) -> list[ListedBranch]:
     for row in rows:
         match row:
             case {"gid": str(gid), "branch": str(branch), "state": str(state)}:
-                found.append(ListedBranch(gid, branch, state, _step(row), _result(row)))
+                found.append(ListedBranch(gid, branch, state, _step(row), _result(row), why_result_lost(row)))
             case _:
                 raise NoAnswer("GET /branches was answered with a malformed branch")
     if len({(row.gid, row.branch) for row in found}) != len(found):

@@ -31,7 +31,7 @@ from ..protocol.registry import SAGA
 from ..protocol.transaction import Transaction, VoteKind
 from ..wire import NO_SUCH_CALL
 from .lost_results import with_lost_results
-from .questions import NoAnswer, ParticipantQueries
+from .questions import ListedBranch, NoAnswer, ParticipantQueries
 from .reconcile import Judgement, ParticipantRecords, Wait
 from .reconcile_sagas import decide_saga, decide_unseen_saga
 
@@ -227,12 +227,16 @@ class SagaInquiry:
         told = await asyncio.gather(*(self._results(asked[name], txn.gid) for name in names))
         if missing := tuple(name for name, each in zip(names, told, strict=True) if each is None):
             return txn.gid, Wait(names=missing)
-        results = {branch: result for each in told for branch, result in (each or {}).items()}
+        listed = {branch: row for each in told for branch, row in (each or {}).items() if branch in new}
         votes = []
         most, limit = self._limits.saga_size_limit
         left = most - txn.bulk
         for vote in judgement.votes:
-            result = results.get(vote.branch) if vote.branch in new else None
+            row = listed.get(vote.branch)
+            if row is not None and row.result_lost is not None:
+                votes.append(replace(vote, reason=row.result_lost))
+                continue
+            result = None if row is None else row.result
             left -= len(result or b"")
             if left < 0 and result is not None:
                 fault = f"result_too_large: {len(result)} bytes are too many for this saga ({limit})"
@@ -241,7 +245,7 @@ class SagaInquiry:
                 votes.append(vote if result is None else replace(vote, result=result))
         return txn.gid, lean(replace(judgement, votes=tuple(votes)))
 
-    async def _results(self, participant: Participant, gid: str) -> Mapping[str, bytes] | None:
+    async def _results(self, participant: Participant, gid: str) -> Mapping[str, ListedBranch] | None:
         """Fetch the results of the saga's steps, which later steps may refer to; None if there is no answer."""
         try:
             return await self._questions.results(participant, gid)

@@ -27,6 +27,7 @@ from ..manager import (
     TellsWhatItKnows,
     TellsWhoBlocks,
 )
+from ..rules.step import StepState
 from ..settings import ServerSettings
 from .access import Guard
 from .discovery import Discovery
@@ -229,6 +230,8 @@ def _step(known: KnownStep, *, with_result: bool) -> dict[str, Any]:
     }
     if with_result and record.result is not None:
         shown["result"] = json_value(record.result)
+    if with_result and record.state is StepState.DONE and record.reason is not None:
+        shown["result_lost"] = record.reason
     return shown
 
 
