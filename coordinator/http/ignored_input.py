@@ -74,6 +74,8 @@ class InputWarnings:
     def report(self, warning: str, response: HttpResponse, *, caller: str, route: str) -> HttpResponse:
         """Log the warning, and return the response with the warning in a header."""
         self._limiter.warn(caller, warning, f"{route}: {warning}")
+        if (earlier := response.headers.get(WARNING_HEADER)) is not None:
+            warning = f"{earlier}. Also, {warning}"
         return HttpResponse(response.status, {**response.headers, WARNING_HEADER: warning}, response.body)
 
 

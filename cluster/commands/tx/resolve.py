@@ -62,6 +62,8 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
         )
     if before is not None:
         _warn_of_repetition(arguments, before)
+    if is_saga(txn):
+        complain("take a new backup now: restoring an older one could make Outlast repeat work done manually", OK)
     name = branch["participant"]
     # Running a saga step requires its payload, which this response does not include.
     can_tell = not (is_saga(txn) and arguments.outcome == "commit")
@@ -69,8 +71,6 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
         print_as_asked(arguments, txn)
         if not arguments.json:
             print(f"recorded; the participant was not told. {_if_not_done_yet(txn, arguments.outcome)}")
-            if is_saga(txn):
-                print("Take a new backup. After restoring an older one, Outlast could repeat the work that you did")
         return OK
     if not can_tell:
         trouble = "--tell cannot run a saga step"

@@ -485,6 +485,13 @@ def test_a_step_that_lacks_an_earlier_result_is_not_blamed_on_its_participant():
     assert found.todo.startswith("retries cannot supply the missing result, so perform the step manually")
 
 
+def test_a_step_whose_input_a_restore_has_lost_may_already_have_run():
+    trouble = "no_result: the result of approval was not kept: result_lost: the restored backup is older"
+    txn = saga("commit", waits_for("step", trouble=trouble, stuck=True))
+    (found,) = judged(facts_of(says("n1"), unfinished=[txn])).findings
+    assert "check in its data whether the step is done" in found.todo
+
+
 def test_a_step_that_waits_for_a_repair_is_named_long_before_its_deadline():
     stuck = waits_for("step", trouble="operation_failed", stuck=True, since=TXN["decided_at"])
     txn = saga(None, stuck) | {"expires_at": "2100-01-01T00:00:00.000Z"}

@@ -1,10 +1,12 @@
 """A rejection is definite only if no earlier attempt can have taken effect, in both clients and on the command line."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
-from outlast.cluster.http_client import Caller, Unreachable
+from outlast.cluster import http_client
+from outlast.cluster.http_client import ApiResponse, Caller, Unreachable
 from outlast.coordinator.client import (
     Branch,
     Conflict,
@@ -87,3 +89,20 @@ async def test_overload_after_an_unknown_try_is_unknown_to_the_command():
     ):
         with pytest.raises(Unreachable, match="may have taken effect"):
             await caller.anywhere("POST", "/v1/transactions", body={}, within_s=60)
+
+
+async def test_command_starts_no_attempt_that_is_too_short_for_a_waiting_node(monkeypatch):
+    now_s = 0
+
+    async def respond_after_four_seconds(*_arguments, within_s, **_options):
+        nonlocal now_s
+        now_s += min(4, within_s)
+        if within_s < 4:
+            raise Unreachable("timed out")
+        return ApiResponse(503, {"code": "not_known_yet"})
+
+    monkeypatch.setattr(http_client, "time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr(Caller, "once", respond_after_four_seconds)
+    async with scripted_nodes(each(NOT_DONE)) as nodes, Caller([nodes.servers[0].url]) as caller:
+        answer = await caller.anywhere("POST", "/v1/transactions", body={}, within_s=10, try_s=10)
+    assert (answer.code, now_s) == ("not_known_yet", 8)

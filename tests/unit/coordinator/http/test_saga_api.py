@@ -197,6 +197,10 @@ async def test_a_result_that_looks_like_a_refusal_approves_with_a_warning(
     warning = f"the step parcel of {gid} was approved, although"
     assert (warning in reply.headers.get("Outlast-Warning", ""), warning in caplog.text) == (warns, warns)
 
+    reply = await shop.call("POST", f"/v1/transactions/{gid}/branches/parcel/complete?from=mail", {"result": result})
+    assert (warning in reply.headers["Outlast-Warning"]) == warns
+    assert "the query string ('from') was ignored" in reply.headers["Outlast-Warning"]
+
     async with Client([shop.url]) as client:
         assert (await client.complete(gid, "parcel", result)).committed
     assert ('pass refused="REASON"' in caplog.text) == warns

@@ -394,6 +394,7 @@ async def test_tell_does_not_report_success_for_a_saga_step_that_it_cannot_run(
     status, out, err = await tx("resolve", gid, "--branch", "mail", "--commit", "--tell", *form)
     assert status == 3
     assert "recorded as done, but mail was not told" in err
+    assert "take a new backup" in err
     assert (await node.show(gid))["branches"][0]["resolved"]["outcome"] == "commit"
     if form:
         assert json.loads(out)["told"]["trouble"] == "--tell cannot run a saga step"
