@@ -488,6 +488,8 @@ def result_of(value: object, most: int | None = None) -> bytes | None:
             "only_started: only a saga step may return Started(); a two-phase branch must finish its work before it "
             "votes"
         )
+    if isinstance(value, Refuse):
+        raise Refuse(f"result_not_json: the function returned Refuse({value.reason!r}) instead of raising it")
     try:
         text = json_of(value)
     except (TypeError, ValueError) as error:

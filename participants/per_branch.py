@@ -46,6 +46,8 @@ step may be done, and another one afterwards with its result:
   effects of an earlier call stay on record. A final refusal does not rule out those effects either: it takes effect
   only when `find_done` has ruled them out or, without `find_done`, after `undo`. A pivot without `find_done` has
   neither safeguard, so its `do` must refuse only if no earlier call has done the work.
+- A `Refuse` that stems from a timeout or a broken connection proves nothing. If `do` will be retried, the call counts
+  as interrupted. Otherwise the refusal stands, with an alarm.
 - `undo` must be idempotent. It receives None as `done` if it is unknown whether `do` had any effect. It is never called
   for a step whose `do` was not called. If it raises any exception, it is retried later.
 - Without `undo`, the participant can only run pivots and retry steps.
@@ -53,7 +55,8 @@ step may be done, and another one afterwards with its result:
 `find_done` looks up the work by a reference that was stored with it. It is called when it is unknown whether `do` or
 `prepare` has done its work: before `do` is retried, and before `undo` or `abort`. Those two receive the value that it
 found, and are skipped if it returns None. False and an empty list can mean either "not found" or a result, so they are
-treated like None, except that `undo` and `abort` are not skipped.
+treated like None, except that `undo` and `abort` are not skipped. Other empty values, such as 0 and {}, count as
+results. Whenever an empty value is used as a result, an alarm is logged.
 
 `find_done` can return None too early, while the external service is still working on an interrupted call. Before `undo`
 or `abort` is skipped, or a halted or refused step is reported as not done, `find_done` must therefore still return None
@@ -62,14 +65,13 @@ idempotency key, which must keep the service from doing the work twice.
 """
 
 import asyncio
-import inspect
 import logging
 import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from outlast.coordinator.protocol.causes import OPERATION_FAILED
 from outlast.coordinator.protocol.messages import (
@@ -92,7 +94,10 @@ from outlast.coordinator.protocol.messages import (
 )
 from outlast.coordinator.reading.json_text import json_value
 
+from .calls.doubtful_outcomes import contains_bytes, looks_like_no_match, lost_response
+from .calls.method_parameters import MethodParameters, hides_parameters
 from .calls.plain_methods import MethodCaller
+from .calls.running import OutsideWrites, RunningCall
 from .calls.thread_pool import ThreadPool
 from .failed_operations import remember
 from .manager import BranchId, Envelope, InDoubt, Known, KnownSteps, Unavailable
@@ -126,6 +131,17 @@ class Unchanged:
 
 
 _TWO_PHASES: Final = ("prepare", "commit", "abort")
+
+
+class _Attempt(NamedTuple):
+    """How one attempt to run a step has ended.
+
+    needs_undo: the step is refused, but may have had effects. unsent: its result, if that is not JSON.
+    """
+
+    outcome: Done | Started | Refused | Pending
+    needs_undo: bool = False
+    unsent: Any = None
 
 
 class _Interruptions:
@@ -165,6 +181,7 @@ class PerBranchManager:
 
     batches_at_once: int = 32
     batch_limit: int = 1
+    __is_initialized = False
 
     def __init__(
         self,
@@ -183,9 +200,13 @@ class PerBranchManager:
         self.__cut_short = _Interruptions(settled_after_s)
         threads = ThreadPool(f"outlast-{type(self).__name__}", thread_limit)
         self.__call = partial(MethodCaller(threads, work_within_s, self.__cut_short.note).call, self)
-        self.__told = [name for name in ("commit", "abort") if _takes_all(getattr(self, name))]
+        self.__parameters = {
+            name: MethodParameters(getattr(self, name), takes_both=name == "undo")
+            for name in ("commit", "abort", "undo")
+        }
+        self.__told = [name for name in ("commit", "abort") if self.__parameters[name].names]
         for name in ("commit", "abort"):
-            if self.__has(name) and _hides_parameters(getattr(self, name)):
+            if self.__has(name) and hides_parameters(getattr(self, name)):
                 _log.warning(
                     "%s.%s takes only *args, so it receives only the branch. If it needs `payload` and `done`, use "
                     "functools.wraps in its decorator",
@@ -198,6 +219,7 @@ class PerBranchManager:
         self.__ended = EndedSagas({})
         self.__learning = asyncio.Lock()
         self.__identity: str | None = None
+        self.__is_initialized = True
 
     async def prepare(self, branch: BranchId, payload: Any) -> Held | Unchanged:  # noqa: ARG002  # see the class
         """Does the work of a branch and makes it durable but not visible. Raises `Refuse` to vote no."""
@@ -227,6 +249,15 @@ class PerBranchManager:
 
     async def open(self) -> Sequence[InDoubt]:
         """Opens the record file, and returns the prepared branches."""
+        if not self.__is_initialized:
+            raise TypeError(f"{type(self).__name__}.__init__ must call super().__init__() with a record file's path")
+        for name, parameters in self.__parameters.items():
+            if (mismatch := parameters.mismatch()) is not None:
+                _log.error(
+                    "ALARM: every call of %s will fail (%s). Give it the parameters (self, branch, payload, done)",
+                    f"{type(self).__name__}.{name}",
+                    mismatch,
+                )
         await self.__file.open()
         self.__cut_short.opened = time.monotonic()
         await self.__file.transact(lambda records: records.attempts.create())
@@ -273,7 +304,8 @@ class PerBranchManager:
 
     async def close(self) -> None:
         """Closes the record file."""
-        await self.__file.close()
+        if self.__is_initialized:
+            await self.__file.close()
 
     async def handle(self, batch: Sequence[Envelope]) -> Sequence[Answer]:
         """Answers the messages sequentially."""
@@ -296,13 +328,13 @@ class PerBranchManager:
                 case Work.RUN:
                     assert isinstance(message, Prepare)
                     again = await self.__attempt(gid, key, horizon)
-                    vote, cut_short = await self.__vote(message, stamp.deadline_ms)
+                    vote, cut_short, unsent = await self.__vote(message, stamp.deadline_ms)
                     if isinstance(vote, Refused):
                         # Stored before the cleanup, so that a retry cannot run `prepare` again: a service would replay
                         # its success for work that `abort` has reversed. See `FAILED` in `rules.branch`.
                         failed = BranchRecord(state=State.PREPARED, reason=vote.reason, retryable=vote.retryable)
                         record = await self.__file.transact(partial(self.__store_failed, gid, message, failed, horizon))
-                        await self.__clean_up(key, message, cut_short or again)
+                        await self.__clean_up(key, message, cut_short or again, unsent)
                     step = finish(step.branch, vote)
                 case Work.APPLY:
                     await self.__end("commit", key, payload, _value(before.result))
@@ -338,8 +370,11 @@ class PerBranchManager:
 
         return await self.__file.transact(begin)
 
-    async def __vote(self, message: Prepare, deadline_ms: int | None) -> tuple[Vote, bool]:
-        """Runs `prepare`. Returns the vote, and whether the work of a refused branch may still appear."""
+    async def __vote(self, message: Prepare, deadline_ms: int | None) -> tuple[Vote, bool, Any]:
+        """Runs `prepare`.
+
+        Returns the vote, whether the work of a refused branch may still appear, and a result that cannot be sent.
+        """
         key = BranchId(message.gid, message.branch)
         within_s = self.__work_within_s if deadline_ms is None else min(self.__work_within_s, deadline_ms / 1000)
         done = None
@@ -355,9 +390,11 @@ class PerBranchManager:
             if done is not None:  # the work succeeded, but its result cannot be sent
                 self.__cut_short.note(key)
             nothing_left = done is None and isinstance(error, Refuse)
-            return refused(key, refuse), not nothing_left
+            return refused(key, refuse), not nothing_left, None if done is None else done.result
+        if isinstance(done, Held):
+            self.__check_result("prepare", key, done.result, "commit", "abort")
         vote = Prepared if isinstance(done, Held) else ReadOnly
-        return vote(gid=key.gid, branch=key.branch, result=result), False
+        return vote(gid=key.gid, branch=key.branch, result=result), False, None
 
     async def __prepare(self, key: BranchId, payload: Any) -> Held | Unchanged:
         """Calls `prepare`, and checks its return value: another object with a `result` would pass as read-only."""
@@ -368,18 +405,44 @@ class PerBranchManager:
             )
         return done
 
-    async def __clean_up(self, key: BranchId, message: Request, cut_short: bool = True) -> None:
+    async def __clean_up(self, key: BranchId, message: Request, cut_short: bool = True, unsent: Any = None) -> None:
         """Aborts the possible effects of a `prepare` that has not voted yes."""
         payload = _value(message.payload) if isinstance(message, Prepare) else None
-        await self.__tidy(partial(self.__end, "abort"), key, payload, cut_short)
+        await self.__tidy("abort", key, payload, unsent, cut_short)
 
     async def __record(self, key: BranchId, store: Callable[[Records], None]) -> None:
         """Stores the outcome of a call. If that fails, its result is lost, as if the call had been interrupted."""
         await self.__noted(key, self.__file.transact(store))
 
     async def __end(self, name: str, key: BranchId, payload: Any, done: Any) -> None:
-        """Calls `commit` or `abort` with the arguments that the subclass declares."""
-        await self.__call(name, key, *((payload, done) if name in self.__told else ()))
+        """Calls `commit`, `abort` or `undo` with the arguments that the subclass declares."""
+        await self.__call(name, key, *self.__parameters[name].arguments(payload, done))
+
+    def __alarm(self, name: str, key: BranchId, what: str, *, is_loss: bool = True) -> None:
+        """Reports a likely mistake in a method. See `RunningCall.log_alarm`."""
+        RunningCall(f"{type(self).__name__}.{name}", key, OutsideWrites.DECLARED).log_alarm(what, is_loss=is_loss)
+
+    def __check_found(self, key: BranchId, found: Any) -> None:
+        """Checks a value from `find_done` that is about to be used as a result."""
+        if looks_like_no_match(found):
+            self.__alarm(
+                "find_done",
+                key,
+                f"returned {found!r:.40}, which Outlast took as the result of completed work. Check the data. Return "
+                "None if nothing was found, and a value that is not empty otherwise",
+            )
+
+    def __check_result(self, name: str, key: BranchId, result: Any, *receivers: str) -> None:
+        """Checks a result that is stored as JSON, and that `receivers` may later get as `done`."""
+        readers = [each for each in receivers if self.__parameters[each].reads_done]
+        if readers and contains_bytes(result):
+            self.__alarm(
+                name,
+                key,
+                f"returned bytes, but `{readers[0]}` will receive them as base64 text. Return a string instead (with "
+                "Redis, set decode_responses=True)",
+                is_loss=False,
+            )
 
     async def __noted(self, key: BranchId, work: Awaitable[Any]) -> Any:
         """Awaits `work`, and records the time if it is interrupted or fails with anything but `Refuse`."""
@@ -401,14 +464,23 @@ class PerBranchManager:
             raise _unsettled(left_s)
         return done
 
-    async def __tidy(
-        self, end: Callable[[BranchId, Any, Any], Awaitable[None]], key: BranchId, payload: Any, cut_short: bool = True
-    ) -> None:
-        """Compensates or aborts the possible effects of a call that did not return a result."""
-        looks = self.__has("find_done")
-        done = await (self.__found if cut_short else self.__find)(key, payload) if looks else None
-        if done is not None or not looks:
-            await end(key, payload, done)
+    async def __tidy(self, name: str, key: BranchId, payload: Any, unsent: Any, cut_short: bool = True) -> None:
+        """Calls `undo` or `abort` for the possible effects of a call that has no stored result.
+
+        unsent: a result that is not JSON, if the call has only just returned it.
+        """
+        if not self.__has("find_done"):
+            if unsent is None and name == "undo" and self.__parameters[name].reads_done:
+                _log.warning(
+                    "the result of step %s of %s is unknown, so `undo` receives done=None and must search for the "
+                    "work itself. To avoid this, implement `find_done`",
+                    key.branch,
+                    key.gid,
+                )
+            await self.__end(name, key, payload, unsent)
+        elif (done := await (self.__found if cut_short else self.__find)(key, payload)) is not None:
+            self.__check_found(key, done)
+            await self.__end(name, key, payload, done)
 
     def __store(
         self,
@@ -453,18 +525,20 @@ class PerBranchManager:
                 records.steps.save(gid, key.branch, stored, self.__now())
             return before, stored, reaction
 
+        unsent = None
         while True:
             before, stored, reaction = await self.__file.transact(look)
             if reaction.work is StepWork.RUN:
                 again = before.state is StepState.BEGUN
-                outcome, left = (refusal, False) if refusal else await self.__done(key, reaction.record, message, again)
+                attempt = _Attempt(refusal) if refusal else await self.__done(key, reaction.record, message, again)
+                outcome, unsent = attempt.outcome, attempt.unsent
                 if again and isinstance(outcome, Refused) and (refusal or outcome.retryable):
                     # An earlier call may have done the step, and this call could not find out.
                     outcome = Pending(gid=key.gid, branch=key.branch, reason=outcome.reason)
                 # A refused first call leaves nothing behind, not even the `BEGUN` record.
                 known = before if isinstance(outcome, Refused) else stored
-                reaction = finish_step(known, message, outcome, undo_refused=left)
-            elif reaction.work is StepWork.UNDO and (why := await self.__undone(key, stored, message)):
+                reaction = finish_step(known, message, outcome, undo_refused=attempt.needs_undo)
+            elif reaction.work is StepWork.UNDO and (why := await self.__undone(key, stored, message, unsent)):
                 return Pending(gid=key.gid, branch=key.branch, reason=why)
             if reaction.record != stored or self.__saved.get(gid.cluster) != horizon:
                 await self.__record(key, partial(self.__keep, gid, key, stored, reaction.record, horizon))
@@ -494,70 +568,85 @@ class PerBranchManager:
             return None
         return Refused(gid=message.gid, branch=message.branch, reason=reason)
 
-    async def __done(
-        self, key: BranchId, record: StepRecord, message: StepRequest, again: bool
-    ) -> tuple[Done | Started | Refused | Pending, bool]:
-        """Runs `do`. Returns its outcome, and whether a refused step needs compensation."""
-        gid, branch = key
-        looks, left_s = self.__has("find_done"), self.__cut_short.left_s(key)
+    async def __done(self, key: BranchId, record: StepRecord, message: StepRequest, again: bool) -> _Attempt:
+        """Runs `do`, unless `find_done` finds the work of an earlier call."""
+        left_s = self.__cut_short.left_s(key)
         try:
             async with asyncio.timeout(self.__work_within_s):
                 payload, value = _value(record.payload), None
-                if again and looks:
+                if again and self.__has("find_done"):
                     halt = isinstance(message, Halt)
                     value = await (self.__found if halt else self.__find)(key, payload)
                     if not _proves_work(value) and halt:
                         raise Refuse(HALTED_REASON)
-                if not _proves_work(value):
+                if is_found := _proves_work(value):
+                    self.__check_found(key, value)
+                else:
                     value = await self.__noted(key, self.__call("do", key, payload))
+                    if isinstance(value, Refuse):  # `return` instead of `raise` must not commit a declined payment
+                        raise value
         except Refuse as refuse:
-            # A service may reject a retry, for example while it is still working on the call that was interrupted.
-            may_be_done = again and not refuse.retryable and record.kind != "retry"
-            if may_be_done and looks and left_s > 0:
-                return refused(key, _unsettled(left_s)), False
-            return refused(key, refuse), may_be_done and not looks and record.kind == "step"
+            return self.__refused(key, record, refuse, again=again, left_s=left_s)
         except Exception as error:  # noqa: BLE001  # whatever it raises, the step may be done
-            return Pending(gid=gid, branch=branch, reason=_why(error, key, "saga step")), False
+            return _Attempt(Pending(gid=key.gid, branch=key.branch, reason=_why(error, key, "saga step")))
+        return self.__returned("find_done" if is_found else "do", key, record, value)
+
+    def __refused(self, key: BranchId, record: StepRecord, refuse: Refuse, *, again: bool, left_s: float) -> _Attempt:
+        """Interprets a refusal. left_s: how much longer an earlier call could take effect when this one began."""
+        looks, is_final = self.__has("find_done"), not refuse.retryable and record.kind != "retry"
+        error = lost_response(refuse)
+        if error is not None and not is_final:
+            self.__cut_short.note(key)
+            return _Attempt(Pending(gid=key.gid, branch=key.branch, reason=refuse.reason))
+        # A service may reject a retry, for example while it is still working on the call that was interrupted.
+        may_be_done = again and is_final
+        if may_be_done and looks and left_s > 0:
+            return _Attempt(refused(key, _unsettled(left_s)))
+        needs_undo = may_be_done and not looks and record.kind == "step"
+        if error is not None and not needs_undo:
+            self.__alarm(
+                "do",
+                key,
+                f"raised Refuse after {type(error).__name__}, so the step will not be compensated, although its "
+                "request may have taken effect. Check the data. Let such errors propagate, or write "
+                "`raise Refuse(...) from None` if the request cannot have had an effect",
+            )
+        return _Attempt(refused(key, refuse), needs_undo)
+
+    def __returned(self, name: str, key: BranchId, record: StepRecord, value: Any) -> _Attempt:
+        """Interprets the result of a step, which the method `name` has returned."""
         try:
-            return outcome_of(key, value), False
+            outcome = outcome_of(key, value)
         except Refuse as refuse:
             if record.kind == "step":
+                _log.error("step %s of %s will be compensated: %s", key.branch, key.gid, refuse.reason)
                 self.__cut_short.note(key)
-                return Refused(gid=gid, branch=branch, reason=refuse.reason), True
-            _log.error("step %s of %s is done, but its result is lost: %s", branch, gid, refuse.reason)
-            return Done(gid=gid, branch=branch, fault=refuse.reason), False
+                return _Attempt(refused(key, refuse), needs_undo=True, unsent=value)
+            _log.error("step %s of %s is done, but its result is lost: %s", key.branch, key.gid, refuse.reason)
+            if name == "find_done" or isinstance(value, Exception):  # for example, a cursor without rows
+                self.__alarm(
+                    name,
+                    key,
+                    f"returned an object of type {type(value).__name__}, which Outlast took to mean that the step is "
+                    "done. Check the data. Return only JSON values",
+                )
+            return _Attempt(Done(gid=key.gid, branch=key.branch, fault=refuse.reason))
+        if record.kind == "step":
+            self.__check_result(name, key, value, "undo")
+        return _Attempt(outcome)
 
-    async def __undone(self, key: BranchId, stored: StepRecord, message: StepRequest) -> str | None:
+    async def __undone(self, key: BranchId, stored: StepRecord, message: StepRequest, unsent: Any) -> str | None:
         """Runs `undo`. Returns None on success, or else the reason for the failure."""
         payload, done = map(_value, to_undo(stored, message))
         try:
             async with asyncio.timeout(self.__work_within_s):
                 if stored.state in (StepState.BEGUN, StepState.REFUSING):
-                    await self.__tidy(partial(self.__call, "undo"), key, payload)
+                    await self.__tidy("undo", key, payload, unsent)
                 else:
-                    await self.__call("undo", key, payload, done)
+                    await self.__end("undo", key, payload, done)
         except Exception as error:  # noqa: BLE001  # whatever it raises, it is called again
             return _why(error, key, "the compensation of step")
         return None
-
-
-def _takes_all(method: Callable[..., Any]) -> bool:
-    """Whether a `commit` or `abort` method takes `branch, payload, done` rather than only `branch`."""
-    given = inspect.signature(method).parameters.values()
-    positional = [each for each in given if each.kind is each.POSITIONAL_OR_KEYWORD]
-    # Parameters with defaults may have another purpose, so their names and defaults decide.
-    more = [
-        each.name
-        for each in positional[1:3]
-        if each.name in ("payload", "done") or each.default is None or each.default is each.empty
-    ]
-    named = len(more) == 2 and (more[0] == "payload" or more[1] == "done")
-    return named or sum(each.default is each.empty for each in positional) == 3
-
-
-def _hides_parameters(method: Callable[..., Any]) -> bool:
-    first = next(iter(inspect.signature(method).parameters.values()), None)
-    return first is not None and first.kind is first.VAR_POSITIONAL
 
 
 def _proves_work(found: Any) -> bool:

@@ -8,7 +8,8 @@ from .rules import PAGE, Rule
 
 NEVER_CHECKED: Final = (
     "/batch, events, GET /branches?gid=, application-managed transactions, load, power failures, whether the work "
-    "and its record are written in one database transaction, and races that did not occur in this run"
+    "and its record are written in one database transaction, errors and lost responses of an external service (which "
+    "`find_done` must handle), and races that did not occur in this run"
 )
 
 

@@ -174,7 +174,8 @@ def judge(
                     Severity.WARNING,
                     "participant_silent",
                     "the participant does not respond to the doctor",
-                    "start the participant; while it is down, its prepared branches keep their locks",
+                    "start the participant; while it is down, its saga steps wait and any prepared branches keep "
+                    "their locks",
                 )
             )
         return

@@ -25,7 +25,8 @@ MANY_KEPT: Final = 10_000
 """How many step records of ended sagas are tolerated. Participants delete them gradually, so some always remain."""
 
 _UNFIT: Final = {
-    "not_undoable": "register a compensation (@operations.undo), or make the step a pivot or a retry step",
+    "not_undoable": "add a compensation (@operations.undo, or the `undo` method of a PerBranchManager), or make the "
+    "step a pivot or a retry step",
     "no_steps": "implement /do and /undo in the participant (`outlast help PARTICIPANT_API`), or use two-phase commit "
     "with it",
 }

@@ -32,7 +32,9 @@ class _Watch:
             return self.call.restarts
         what = f"called {getattr(coroutine, '__qualname__', coroutine)}() without await, so it did not run"
         own = (self.owner, *self.arguments, *_attributes_of(self.owner), *_globals_of(self.method))
-        if holds(coroutine, [each for each in own if not isinstance(each, _VALUES)]):
+        # A Redis pipeline does not refer to the client that created it, but the two share a pool.
+        pools = [inspect.getattr_static(each, "connection_pool", None) for each in own]
+        if holds(coroutine, [each for each in (*own, *pools) if not isinstance(each, _VALUES)]):
             self.mistake = self.mistake or what
             return True
         self.call.alarm(what, is_loss=True)

@@ -411,8 +411,8 @@ def _log_missing_record(message: Request, answer: Contradicted) -> None:
     if isinstance(message, Undo | Abort) and answer.state == "unknown":
         _log.error(
             "ALARM: branch %s of %s cannot be %s: this participant acknowledged it and has no record of it. Were"
-            " Outlast's tables dropped, emptied or restored from a backup, or did the database fail over? See"
-            " `outlast help TROUBLESHOOTING`",
+            " Outlast's tables dropped, emptied or restored from a backup, or did the database fail over? For a"
+            " PerBranchManager, was its record file lost or moved? See `outlast help TROUBLESHOOTING`",
             message.branch,
             message.gid,
             "compensated" if isinstance(message, Undo) else "cancelled",

@@ -1,5 +1,6 @@
 """Connects the parts of a participant's server and dispatches its requests, independent of the HTTP server."""
 
+import inspect
 import logging
 import random
 import ssl
@@ -160,7 +161,14 @@ class ServedManager:
     async def open(self) -> Sequence[InDoubt]:
         """Recovers, and returns the in-doubt branches. Raises the exceptions of the manager's `open`."""
         self._metrics.listen()
-        return await self._manager.open()
+        opening: object = self._manager.open()
+        found: Sequence[InDoubt] | None = await opening if inspect.isawaitable(opening) else None
+        if found is None:
+            raise TypeError(
+                f"{type(self._manager).__name__}.open must be an `async def` that returns the prepared branches. In a "
+                "subclass, end it with `return await super().open()`"
+            )
+        return found
 
     def begin(self, found: Sequence[InDoubt], *, tls: ssl.SSLContext | bool) -> None:
         """Starts the resolver, node discovery, the sweeps and the event relay. For `tls`, see `Resolver.start`."""

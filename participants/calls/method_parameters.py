@@ -1,0 +1,87 @@
+"""Works out which arguments the `commit`, `abort` and `undo` methods of a custom resource manager take."""
+
+import inspect
+from collections.abc import Callable
+from typing import Any, Final
+
+from .variable_loads import loads_in
+
+_BOTH: Final = ("payload", "done")
+
+
+class MethodParameters:
+    """The parameters of one method that follow `branch`.
+
+    takes_both: the method receives `payload` and `done` by default, as `undo` does.
+    """
+
+    def __init__(self, method: Callable[..., Any], *, takes_both: bool = False) -> None:
+        # The outermost wrapper decides, because a decorator may add, drop or reorder arguments.
+        self._signature = _signature_of(method, follow_wrapped=False)
+        is_passed_on = any(each.kind is each.VAR_POSITIONAL for each in self._signature.parameters.values())
+        declared = _signature_of(method, follow_wrapped=True) if is_passed_on else self._signature
+        named = _named(declared)
+        if is_passed_on and len(named) == 1 and not takes_both:
+            named = ()  # the decorator may supply that argument
+        self.names = named or (_BOTH if takes_both or _takes_both(method) else ())
+        """Which of `payload` and `done` the method receives, in order."""
+        self.reads_done = "done" in self.names and _reads(method, 1 + self.names.index("done"))
+
+    def arguments(self, payload: Any, done: Any) -> list[Any]:
+        """The arguments to pass after `branch`."""
+        return [payload if name == "payload" else done for name in self.names]
+
+    def mismatch(self) -> str | None:
+        """Why every call would raise `TypeError`, or None."""
+        try:
+            self._signature.bind("branch", *self.names)
+        except TypeError as error:
+            return str(error)
+        return None
+
+
+def hides_parameters(method: Callable[..., Any]) -> bool:
+    """Whether the method takes only `*args`, like the wrapper of a decorator that lacks `functools.wraps`."""
+    first = next(iter(inspect.signature(method).parameters.values()), None)
+    return first is not None and first.kind is first.VAR_POSITIONAL
+
+
+def _signature_of(method: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
+    try:
+        return inspect.signature(method, follow_wrapped=follow_wrapped)
+    except (TypeError, ValueError):  # a mock, or a function that is written in C
+        return inspect.Signature([inspect.Parameter("args", inspect.Parameter.VAR_POSITIONAL)])
+
+
+def _named(signature: inspect.Signature) -> tuple[str, ...]:
+    """The parameters, if their names leave no doubt. People expect `done` first, as in an operation's compensation."""
+    given = list(signature.parameters.values())[1:]
+    if any(each.kind is not each.POSITIONAL_OR_KEYWORD for each in given):
+        return ()
+    names = tuple("done" if each.name == "result" else each.name for each in given)
+    if names == ("done", "payload") or (names in (("done",), ("payload",)) and given[0].default is given[0].empty):
+        return names
+    return ()
+
+
+def _takes_both(method: Callable[..., Any]) -> bool:
+    """Whether a `commit` or `abort` method takes `branch, payload, done` rather than only `branch`."""
+    given = inspect.signature(method).parameters.values()
+    positional = [each for each in given if each.kind is each.POSITIONAL_OR_KEYWORD]
+    # Parameters with defaults may have another purpose, so their names and defaults decide.
+    more = [
+        each.name
+        for each in positional[1:3]
+        if each.name in _BOTH or each.default is None or each.default is each.empty
+    ]
+    named = len(more) == 2 and (more[0] == "payload" or more[1] == "done")
+    return named or sum(each.default is each.empty for each in positional) == 3
+
+
+def _reads(method: Callable[..., Any], position: int) -> bool:
+    """Whether the method's code may use the argument at this position."""
+    function = inspect.unwrap(method.__func__) if inspect.ismethod(method) else None
+    if not inspect.isfunction(function) or function.__code__.co_argcount <= position + 1:
+        return True
+    name = function.__code__.co_varnames[position + 1]  # after `self`
+    return any(load.variable == name for load in loads_in(function.__code__))

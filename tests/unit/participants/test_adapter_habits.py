@@ -1,0 +1,240 @@
+"""Ordinary habits in a `PerBranchManager` either work or are reported."""
+
+import asyncio
+import functools
+import socket
+import urllib.request
+from contextlib import closing
+
+import aiohttp
+import pytest
+import redis.asyncio
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+from outlast import Refuse
+from outlast.coordinator.protocol.messages import Acked, Commit, Do, Done, Halt, Pending, Prepare, Refused, Undo
+from outlast.participants.calls import running
+from outlast.participants.calls.doubtful_outcomes import lost_response
+from outlast.participants.per_branch import Held
+from outlast.participants.server import start
+from tests.support import adapters
+from tests.support.adapters import Blind, Searching
+
+clock, opened = adapters.clock, adapters.opened
+PAYLOAD = {"cents": 450}
+
+
+@pytest.fixture(autouse=True)
+def _forget_alarms(monkeypatch):
+    monkeypatch.setattr(running, "_alarmed_s", {})
+
+
+class Returning(Blind):
+    """Returns `result`, and remembers what it is later given."""
+
+    result, received = "ch1", None
+
+    async def do(self, branch, payload):
+        return self.result
+
+    async def prepare(self, branch, payload):
+        return Held(result=self.result)
+
+    async def undo(self, branch, payload, done):
+        self.received = done
+
+    abort = undo
+
+
+class RefusingOnTimeout(Searching):
+    retryable = True
+
+    async def do(self, branch, payload):
+        try:
+            return await super().do(branch, payload)
+        except TimeoutError as error:
+            raise Refuse("provider_timeout", retryable=self.retryable) from error
+
+
+@pytest.mark.parametrize("found", [0, {}, set(), "", [None, None], iter(())], ids=lambda value: type(value).__name__)
+async def test_a_doubtful_search_result_still_counts_but_raises_an_alarm(opened, caplog, found):
+    async with opened(Searching) as adapter:
+        adapter.nothing, adapter.faults = found, [OSError("no response")]
+        await adapter.send(Do, kind="pivot")
+        assert isinstance(await adapter.send(Do, kind="pivot"), Done)
+    assert "ALARM: in branch b of shop-1-1, Searching.find_done returned" in caplog.text
+
+
+@pytest.mark.parametrize(("found", "alarms"), [(False, True), ([], True), (None, False), ({"left": 0}, False)])
+async def test_compensating_an_empty_search_result_raises_an_alarm(opened, clock, caplog, found, alarms):
+    async with opened(Searching) as adapter:
+        adapter.nothing, adapter.faults = found, [OSError("no response")]
+        await adapter.send(Do)
+        clock.now_s += adapters.SETTLED_S
+        assert isinstance(await adapter.send(Undo), Acked)
+    assert ("ALARM" in caplog.text) == alarms
+
+
+@pytest.mark.parametrize("work", [Do, Prepare])
+@pytest.mark.parametrize("result", [b"A12", {"seats": [b"A12"]}, {b"A12": 1}])
+async def test_bytes_that_a_compensation_would_misread_raise_an_alarm(opened, caplog, work, result):
+    async with opened(Returning) as adapter:
+        adapter.result = result
+        assert b"QTEy" in (await adapter.send(work)).result
+    assert "will receive them as base64 text" in caplog.text
+
+
+async def test_bytes_that_no_compensation_reads_raise_no_alarm(opened, caplog):
+    class Ignoring(Returning):
+        undo = Blind.undo
+
+    async with opened(Ignoring) as adapter:
+        adapter.result = b"A12"
+        assert isinstance(await adapter.send(Do), Done)
+    assert "ALARM" not in caplog.text
+
+
+@pytest.mark.parametrize("work", [Do, Prepare])
+async def test_a_result_that_is_not_json_reaches_the_compensation(opened, work):
+    async with opened(Returning) as adapter:
+        adapter.result = object()
+        assert (await adapter.send(work)).reason.startswith("result_not_json")
+        assert adapter.received is adapter.result
+
+
+@pytest.mark.parametrize(("kind", "answer"), [("step", Refused), ("pivot", Refused), ("retry", Pending)])
+async def test_a_returned_refusal_refuses(opened, kind, answer):
+    async with opened(Returning) as adapter:
+        adapter.result = Refuse("declined")
+        assert await adapter.send(Do, kind=kind) == answer(gid="shop-1-1", branch="b", reason="declined")
+
+
+@pytest.mark.parametrize(("kind", "then", "answer"), [("step", Undo, Acked), ("pivot", Halt, Done)])
+async def test_a_retryable_refusal_after_a_timeout_does_not_hide_the_charge(opened, kind, then, answer):
+    async with opened(RefusingOnTimeout) as adapter:
+        adapter.faults = [TimeoutError()]
+        assert await adapter.send(Do, kind=kind) == Pending(gid="shop-1-1", branch="b", reason="provider_timeout")
+        assert isinstance(await adapter.send(then), Pending)
+        adapter.indexed = True
+        assert isinstance(await adapter.send(then), answer)
+        assert adapter.charge == ("reversed" if kind == "step" else "open")
+
+
+async def test_a_final_refusal_after_a_timeout_raises_an_alarm(opened, caplog):
+    async with opened(RefusingOnTimeout) as adapter:
+        adapter.retryable, adapter.faults = False, [TimeoutError()]
+        assert isinstance(await adapter.send(Do), Refused)
+    assert "RefusingOnTimeout.do raised Refuse after TimeoutError" in caplog.text
+
+
+async def with_aiohttp(port):
+    async with aiohttp.request("POST", f"http://127.0.0.1:{port}", timeout=aiohttp.ClientTimeout(sock_read=0.05)):
+        pass
+
+
+async def with_urllib(port):
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    await asyncio.to_thread(direct.open, f"http://127.0.0.1:{port}", timeout=0.05)
+
+
+async def with_redis(port):
+    with closing(redis.Redis("127.0.0.1", port, socket_timeout=0.05, retry=Retry(NoBackoff(), 0))) as client:
+        await asyncio.to_thread(client.ping)
+
+
+@pytest.mark.parametrize("call", [with_aiohttp, with_urllib, with_redis])
+@pytest.mark.parametrize("listens", [True, False])
+async def test_a_silent_server_is_told_apart_from_one_that_is_down(call, listens):
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        if listens:
+            server.listen()
+        with pytest.raises((OSError, redis.RedisError)) as raised:
+            await call(server.getsockname()[1])
+    refusal = Refuse("failed")
+    refusal.__context__ = raised.value
+    assert (lost_response(refusal) is not None) == listens
+    refusal.__cause__ = None  # as `from None` does
+    assert lost_response(refusal) is None
+
+
+async def test_a_redis_pipeline_that_is_not_awaited_fails_the_step(opened, caplog, tmp_path):
+    class Pipelining(Blind):
+        client = redis.asyncio.Redis(unix_socket_path=str(tmp_path / "unused"))
+
+        async def do(self, branch, payload):
+            async with self.client.pipeline() as pipeline:
+                pipeline.incr("sold")
+                pipeline.execute()
+
+    async with opened(Pipelining) as adapter:
+        assert isinstance(await adapter.send(Do), Pending)
+    assert "Pipeline.execute() without await" in caplog.text
+
+
+async def swapped(self, branch, done, payload):
+    self.received = payload, done
+
+
+async def only_result(self, branch, result):
+    self.received = PAYLOAD, result
+
+
+async def only_payload(self, branch, payload):
+    self.received = payload, "ch1"
+
+
+@functools.wraps(swapped)
+async def passing_on(*arguments):
+    await swapped(*arguments)
+
+
+@functools.wraps(swapped)
+async def reordering(self, branch, payload, done):
+    await swapped(self, branch, done, payload)
+
+
+@pytest.mark.parametrize(
+    "method", [swapped, only_result, only_payload, passing_on, reordering], ids=lambda each: each.__code__.co_name
+)
+@pytest.mark.parametrize(("work", "end"), [(Do, Undo), (Prepare, Commit)])
+async def test_parameters_receive_what_their_names_say(opened, caplog, method, work, end):
+    class Named(Returning):
+        undo = commit = method
+
+    async with opened(Named) as adapter:
+        await adapter.send(work)
+        assert isinstance(await adapter.send(end), Acked)
+        assert adapter.received == (PAYLOAD, "ch1")
+    assert "ALARM" not in caplog.text
+
+
+async def test_a_compensation_that_cannot_be_called_is_reported_at_startup(opened, caplog):
+    class Unclear(Blind):
+        async def undo(self, branch, order): ...
+
+    async with opened(Unclear):
+        assert "ALARM: every call of Unclear.undo will fail" in caplog.text
+
+
+class WithoutSuper(Blind):
+    def __init__(self, records): ...
+
+
+class PlainOpen(Blind):
+    def open(self): ...
+
+
+class OpenWithoutReturn(Blind):
+    async def open(self):
+        await super().open()
+
+
+@pytest.mark.parametrize(
+    ("kind", "advice"),
+    [(WithoutSuper, "must call super"), (PlainOpen, "async def"), (OpenWithoutReturn, "return await")],
+)
+async def test_a_mistake_at_startup_is_explained(tmp_path, kind, advice):
+    with pytest.raises(TypeError, match=advice):
+        await start(kind(tmp_path / "records.db"))
