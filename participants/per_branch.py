@@ -46,8 +46,9 @@ step may be done, and another one afterwards with its result:
   effects of an earlier call stay on record. A final refusal does not rule out those effects either: it takes effect
   only when `find_done` has ruled them out or, without `find_done`, after `undo`. A pivot without `find_done` has
   neither safeguard, so its `do` must refuse only if no earlier call has done the work.
-- A `Refuse` that stems from a timeout or a broken connection proves nothing. If `do` will be retried, the call counts
-  as interrupted. Otherwise the refusal stands, with an alarm.
+- A `Refuse` that stems from a timeout or a broken connection proves nothing. If it is retryable and there is a
+  `find_done`, the call counts as interrupted. Otherwise the refusal stands, with an alarm. After any other refusal,
+  `find_done` may be called, only to raise an alarm if the work was done after all.
 - `undo` must be idempotent. It receives None as `done` if it is unknown whether `do` had any effect. It is never called
   for a step whose `do` was not called. If it raises any exception, it is retried later.
 - Without `undo`, the participant can only run pivots and retry steps.
@@ -56,7 +57,7 @@ step may be done, and another one afterwards with its result:
 `prepare` has done its work: before `do` is retried, and before `undo` or `abort`. Those two receive the value that it
 found, and are skipped if it returns None. False and an empty list can mean either "not found" or a result, so they are
 treated like None, except that `undo` and `abort` are not skipped. Other empty values, such as 0 and {}, count as
-results. Whenever an empty value is used as a result, an alarm is logged.
+results. Whenever an empty value is used as a step's result, an alarm is logged.
 
 `find_done` can return None too early, while the external service is still working on an interrupted call. Before `undo`
 or `abort` is skipped, or a halted or refused step is reported as not done, `find_done` must therefore still return None
@@ -94,10 +95,10 @@ from outlast.coordinator.protocol.messages import (
 )
 from outlast.coordinator.reading.json_text import json_value
 
-from .calls.doubtful_outcomes import contains_bytes, looks_like_no_match, lost_response
-from .calls.method_parameters import MethodParameters, hides_parameters
+from .calls.adapter_alarms import AdapterAlarms
+from .calls.doubtful_outcomes import lost_response
+from .calls.method_parameters import MethodParameters
 from .calls.plain_methods import MethodCaller
-from .calls.running import OutsideWrites, RunningCall
 from .calls.thread_pool import ThreadPool
 from .failed_operations import remember
 from .manager import BranchId, Envelope, InDoubt, Known, KnownSteps, Unavailable
@@ -205,14 +206,7 @@ class PerBranchManager:
             for name in ("commit", "abort", "undo")
         }
         self.__told = [name for name in ("commit", "abort") if self.__parameters[name].names]
-        for name in ("commit", "abort"):
-            if self.__has(name) and hides_parameters(getattr(self, name)):
-                _log.warning(
-                    "%s.%s takes only *args, so it receives only the branch. If it needs `payload` and `done`, use "
-                    "functools.wraps in its decorator",
-                    type(self).__name__,
-                    name,
-                )
+        self.__alarms = AdapterAlarms(type(self).__name__)
         self.__now = now
         self.__horizons: dict[str, Horizon] = {}
         self.__saved: dict[str, Horizon] = {}
@@ -252,12 +246,8 @@ class PerBranchManager:
         if not self.__is_initialized:
             raise TypeError(f"{type(self).__name__}.__init__ must call super().__init__() with a record file's path")
         for name, parameters in self.__parameters.items():
-            if (mismatch := parameters.mismatch()) is not None:
-                _log.error(
-                    "ALARM: every call of %s will fail (%s). Give it the parameters (self, branch, payload, done)",
-                    f"{type(self).__name__}.{name}",
-                    mismatch,
-                )
+            if self.__has(name):
+                parameters.report_mistakes(f"{type(self).__name__}.{name}")
         await self.__file.open()
         self.__cut_short.opened = time.monotonic()
         await self.__file.transact(lambda records: records.attempts.create())
@@ -390,9 +380,11 @@ class PerBranchManager:
             if done is not None:  # the work succeeded, but its result cannot be sent
                 self.__cut_short.note(key)
             nothing_left = done is None and isinstance(error, Refuse)
+            if nothing_left and self.__has("find_done") and (cause := lost_response(refuse)) is not None:
+                self.__alarms.refused_after("prepare", key, cause)  # the cleanup will not wait for late work
             return refused(key, refuse), not nothing_left, None if done is None else done.result
-        if isinstance(done, Held):
-            self.__check_result("prepare", key, done.result, "commit", "abort")
+        if isinstance(done, Held) and any(self.__parameters[name].reads_done for name in self.__told):
+            self.__alarms.check_stored("prepare", key, done.result)
         vote = Prepared if isinstance(done, Held) else ReadOnly
         return vote(gid=key.gid, branch=key.branch, result=result), False, None
 
@@ -416,33 +408,8 @@ class PerBranchManager:
 
     async def __end(self, name: str, key: BranchId, payload: Any, done: Any) -> None:
         """Calls `commit`, `abort` or `undo` with the arguments that the subclass declares."""
-        await self.__call(name, key, *self.__parameters[name].arguments(payload, done))
-
-    def __alarm(self, name: str, key: BranchId, what: str, *, is_loss: bool = True) -> None:
-        """Reports a likely mistake in a method. See `RunningCall.log_alarm`."""
-        RunningCall(f"{type(self).__name__}.{name}", key, OutsideWrites.DECLARED).log_alarm(what, is_loss=is_loss)
-
-    def __check_found(self, key: BranchId, found: Any) -> None:
-        """Checks a value from `find_done` that is about to be used as a result."""
-        if looks_like_no_match(found):
-            self.__alarm(
-                "find_done",
-                key,
-                f"returned {found!r:.40}, which Outlast took as the result of completed work. Check the data. Return "
-                "None if nothing was found, and a value that is not empty otherwise",
-            )
-
-    def __check_result(self, name: str, key: BranchId, result: Any, *receivers: str) -> None:
-        """Checks a result that is stored as JSON, and that `receivers` may later get as `done`."""
-        readers = [each for each in receivers if self.__parameters[each].reads_done]
-        if readers and contains_bytes(result):
-            self.__alarm(
-                name,
-                key,
-                f"returned bytes, but `{readers[0]}` will receive them as base64 text. Return a string instead (with "
-                "Redis, set decode_responses=True)",
-                is_loss=False,
-            )
+        returned = await self.__call(name, key, *self.__parameters[name].arguments(payload, done))
+        self.__alarms.check_ignored(name, key, returned)
 
     async def __noted(self, key: BranchId, work: Awaitable[Any]) -> Any:
         """Awaits `work`, and records the time if it is interrupted or fails with anything but `Refuse`."""
@@ -479,7 +446,8 @@ class PerBranchManager:
                 )
             await self.__end(name, key, payload, unsent)
         elif (done := await (self.__found if cut_short else self.__find)(key, payload)) is not None:
-            self.__check_found(key, done)
+            if name == "undo":  # `abort` must expect to be called when there is no work
+                self.__alarms.check_found(key, done)
             await self.__end(name, key, payload, done)
 
     def __store(
@@ -570,7 +538,7 @@ class PerBranchManager:
 
     async def __done(self, key: BranchId, record: StepRecord, message: StepRequest, again: bool) -> _Attempt:
         """Runs `do`, unless `find_done` finds the work of an earlier call."""
-        left_s = self.__cut_short.left_s(key)
+        left_s, method = self.__cut_short.left_s(key), "find_done"
         try:
             async with asyncio.timeout(self.__work_within_s):
                 payload, value = _value(record.payload), None
@@ -579,60 +547,63 @@ class PerBranchManager:
                     value = await (self.__found if halt else self.__find)(key, payload)
                     if not _proves_work(value) and halt:
                         raise Refuse(HALTED_REASON)
-                if is_found := _proves_work(value):
-                    self.__check_found(key, value)
+                if _proves_work(value):
+                    self.__alarms.check_found(key, value)
                 else:
+                    method = "do"
                     value = await self.__noted(key, self.__call("do", key, payload))
-                    if isinstance(value, Refuse):  # `return` instead of `raise` must not commit a declined payment
+                    # `return` instead of `raise` must not commit a declined payment. An ordinary step is compensated.
+                    if isinstance(value, Refuse) and record.kind != "step":
                         raise value
         except Refuse as refuse:
-            return self.__refused(key, record, refuse, again=again, left_s=left_s)
+            return await self.__refused(method, key, record, refuse, left_s if again else None)
         except Exception as error:  # noqa: BLE001  # whatever it raises, the step may be done
             return _Attempt(Pending(gid=key.gid, branch=key.branch, reason=_why(error, key, "saga step")))
-        return self.__returned("find_done" if is_found else "do", key, record, value)
+        return self.__returned(method, key, record, value)
 
-    def __refused(self, key: BranchId, record: StepRecord, refuse: Refuse, *, again: bool, left_s: float) -> _Attempt:
-        """Interprets a refusal. left_s: how much longer an earlier call could take effect when this one began."""
+    async def __refused(
+        self, method: str, key: BranchId, record: StepRecord, refuse: Refuse, left_s: float | None
+    ) -> _Attempt:
+        """Interprets a refusal from `do` or `find_done`.
+
+        left_s: how much longer an interrupted call could take effect when this attempt began; None if there was none.
+        """
         looks, is_final = self.__has("find_done"), not refuse.retryable and record.kind != "retry"
-        error = lost_response(refuse)
-        if error is not None and not is_final:
+        cause = lost_response(refuse)
+        # Without `find_done`, a harmless timeout would lead to a needless `undo`, or to a `do` of a cancelled pivot.
+        if cause is not None and method == "do" and looks and not is_final:
             self.__cut_short.note(key)
             return _Attempt(Pending(gid=key.gid, branch=key.branch, reason=refuse.reason))
-        # A service may reject a retry, for example while it is still working on the call that was interrupted.
-        may_be_done = again and is_final
-        if may_be_done and looks and left_s > 0:
-            return _Attempt(refused(key, _unsettled(left_s)))
-        needs_undo = may_be_done and not looks and record.kind == "step"
-        if error is not None and not needs_undo:
-            self.__alarm(
-                "do",
-                key,
-                f"raised Refuse after {type(error).__name__}, so the step will not be compensated, although its "
-                "request may have taken effect. Check the data. Let such errors propagate, or write "
-                "`raise Refuse(...) from None` if the request cannot have had an effect",
-            )
-        return _Attempt(refused(key, refuse), needs_undo)
+        if left_s is not None:
+            # A service may reject a retry, for example while it is still working on the call that was interrupted.
+            if not is_final:
+                return _Attempt(refused(key, refuse))  # the step stays on record as begun
+            if looks and left_s > 0:
+                return _Attempt(refused(key, _unsettled(left_s)))
+            if not looks and record.kind == "step":
+                return _Attempt(refused(key, refuse), needs_undo=True)
+        if record.kind != "retry":  # from here on, Outlast relies on the step having had no effect
+            if cause is not None:
+                self.__alarms.refused_after(method, key, cause)
+            elif looks and method == "do":
+                await self.__alarms.verify_refusal(key, partial(self.__find, key, _value(record.payload)))
+        return _Attempt(refused(key, refuse))
 
-    def __returned(self, name: str, key: BranchId, record: StepRecord, value: Any) -> _Attempt:
-        """Interprets the result of a step, which the method `name` has returned."""
+    def __returned(self, method: str, key: BranchId, record: StepRecord, value: Any) -> _Attempt:
+        """Interprets a step's result from `do` or `find_done`."""
         try:
             outcome = outcome_of(key, value)
         except Refuse as refuse:
             if record.kind == "step":
                 _log.error("step %s of %s will be compensated: %s", key.branch, key.gid, refuse.reason)
                 self.__cut_short.note(key)
-                return _Attempt(refused(key, refuse), needs_undo=True, unsent=value)
+                unsent = None if isinstance(value, Exception) else value
+                return _Attempt(refused(key, refuse), needs_undo=True, unsent=unsent)
             _log.error("step %s of %s is done, but its result is lost: %s", key.branch, key.gid, refuse.reason)
-            if name == "find_done" or isinstance(value, Exception):  # for example, a cursor without rows
-                self.__alarm(
-                    name,
-                    key,
-                    f"returned an object of type {type(value).__name__}, which Outlast took to mean that the step is "
-                    "done. Check the data. Return only JSON values",
-                )
+            self.__alarms.check_unstorable(method, key, value)
             return _Attempt(Done(gid=key.gid, branch=key.branch, fault=refuse.reason))
-        if record.kind == "step":
-            self.__check_result(name, key, value, "undo")
+        if record.kind == "step" and self.__parameters["undo"].reads_done:
+            self.__alarms.check_stored(method, key, value)
         return _Attempt(outcome)
 
     async def __undone(self, key: BranchId, stored: StepRecord, message: StepRequest, unsent: Any) -> str | None:

@@ -30,10 +30,10 @@ def looks_like_refusal(result: object) -> bool:
     if isinstance(result, Mapping):
         if any(value is False and _SUCCEEDING.fullmatch(str(name)) for name, value in result.items()):
             return True
-        # Numbers and lists are usually a report, as in {"accepted": 40, "rejected": 2}. A lone 0 is more likely a
-        # boolean that was read from SQLite or MySQL.
-        numbers = [(name, value) for name, value in result.items() if type(value) is int]
-        if len(numbers) == 1 and numbers[0][1] == 0 and _SUCCEEDING.fullmatch(str(numbers[0][0])):
+        # Numbers and lists are usually a report, as in {"accepted": 40, "rejected": 2}. But SQLite and MySQL return
+        # booleans as numbers.
+        zeros = [str(name) for name, value in result.items() if type(value) is int and value == 0]
+        if any(map(_SUCCEEDING.fullmatch, zeros)) and not any(_REFUSING.fullmatch(str(name)) for name in result):
             return True
         return expresses_refusal(
             {str(name): str(value) for name, value in result.items() if isinstance(value, str | bool) and value != ""}

@@ -12,6 +12,7 @@
     missing_awaits       notices a missing `await` in those methods
     method_parameters    works out which arguments those methods take
     doubtful_outcomes    recognizes their ambiguous results and refusals
+    adapter_alarms       logs alarms about those
     thread_pool          a bounded pool of threads that may get stuck
     bridge               runs a thread's statements in the task of its call
     sync_branch          the base class of the branches that functions receive in a thread

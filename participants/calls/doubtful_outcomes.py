@@ -4,23 +4,44 @@ A correct program can produce each of them, so none of them fails the call.
 """
 
 import re
-import socket
 from collections.abc import Iterator
+from dataclasses import fields, is_dataclass
+from inspect import getattr_static
 from typing import Final
 
 from .outcomes import Refuse
 
 # Client libraries share no base class for these errors, but they name them alike.
-_NO_RESPONSE: Final = re.compile("Timeout|Disconnect|ConnectionError|ConnectionFailure|RemoteProtocolError|ReadError")
-_NOT_SENT: Final = re.compile("(Connect|Connection|Pool|Selection|Lock)Timeout|ConnectorError|NewConnectionError")
+_NOT_SENT: Final = re.compile(
+    "(Connect|Connection|Pool|Selection|Lock)Timeout|ConnectorError|NewConnectionError|ConnectionRefused|gaierror"
+)
+_NO_RESPONSE: Final = re.compile(
+    "Timeout|Disconnect|RemoteProtocolError|ReadError|IncompleteRead|ClientPayloadError|ChunkedEncoding"
+)
+_CONNECTION_FAILED: Final = re.compile("ConnectionError|ConnectionFailure")
+"""Only the cause of such an error can show that the request was never sent."""
+
+_UNKNOWN_OUTCOME: Final = (500, 502, 504)
 
 
 def lost_response(refusal: Refuse) -> BaseException | None:
-    """The timeout or broken connection that led to a refusal, unless the request is known not to have been sent."""
-    causes = list(_causes(refusal))
-    if any(isinstance(each, ConnectionRefusedError | socket.gaierror) or _is(each, _NOT_SENT) for each in causes):
-        return None
-    return next((each for each in causes if _is(each, _NO_RESPONSE)), None)
+    """The error behind a refusal, if the request may have taken effect: a timeout, a lost connection or a 5xx."""
+    suspect = None
+    for error in _causes(refusal):
+        if _is(error, _NOT_SENT):
+            return None
+        status = http_status(error) or http_status(getattr_static(error, "response", None))
+        if _is(error, _NO_RESPONSE) or status in _UNKNOWN_OUTCOME:
+            return error
+        if suspect is None and _is(error, _CONNECTION_FAILED):
+            suspect = error
+    return suspect
+
+
+def http_status(value: object) -> int | None:
+    """The status of an HTTP client's response or exception. Properties are not read, because they can run a query."""
+    found = (getattr_static(value, name, None) for name in ("status_code", "status", "http_status", "code"))
+    return next((each for each in found if isinstance(each, int) and 100 <= each < 600), None)
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
@@ -48,6 +69,8 @@ def looks_like_no_match(found: object) -> bool:
 
 def contains_bytes(result: object) -> bool:
     """Whether a result has bytes, which are stored as base64. It must be known to be convertible to JSON."""
+    if is_dataclass(result):
+        return any(contains_bytes(getattr(result, field.name, None)) for field in fields(result))
     if isinstance(result, dict):
         return any(map(contains_bytes, result.items()))
     if isinstance(result, list | tuple | set | frozenset):

@@ -1,10 +1,13 @@
 """Works out which arguments the `commit`, `abort` and `undo` methods of a custom resource manager take."""
 
 import inspect
+import logging
 from collections.abc import Callable
 from typing import Any, Final
 
 from .variable_loads import loads_in
+
+_log = logging.getLogger(__name__)
 
 _BOTH: Final = ("payload", "done")
 
@@ -16,14 +19,10 @@ class MethodParameters:
     """
 
     def __init__(self, method: Callable[..., Any], *, takes_both: bool = False) -> None:
+        self._method = method
         # The outermost wrapper decides, because a decorator may add, drop or reorder arguments.
         self._signature = _signature_of(method, follow_wrapped=False)
-        is_passed_on = any(each.kind is each.VAR_POSITIONAL for each in self._signature.parameters.values())
-        declared = _signature_of(method, follow_wrapped=True) if is_passed_on else self._signature
-        named = _named(declared)
-        if is_passed_on and len(named) == 1 and not takes_both:
-            named = ()  # the decorator may supply that argument
-        self.names = named or (_BOTH if takes_both or _takes_both(method) else ())
+        self.names = _named(self._signature) or (_BOTH if takes_both or _takes_both(method) else ())
         """Which of `payload` and `done` the method receives, in order."""
         self.reads_done = "done" in self.names and _reads(method, 1 + self.names.index("done"))
 
@@ -31,19 +30,23 @@ class MethodParameters:
         """The arguments to pass after `branch`."""
         return [payload if name == "payload" else done for name in self.names]
 
-    def mismatch(self) -> str | None:
-        """Why every call would raise `TypeError`, or None."""
+    def report_mistakes(self, name: str) -> None:
+        """Logs what is wrong with the parameters. That is not fatal, because the method may never be needed."""
+        advice = "Give it the parameters (self, branch, payload, done)"
         try:
             self._signature.bind("branch", *self.names)
         except TypeError as error:
-            return str(error)
-        return None
-
-
-def hides_parameters(method: Callable[..., Any]) -> bool:
-    """Whether the method takes only `*args`, like the wrapper of a decorator that lacks `functools.wraps`."""
-    first = next(iter(inspect.signature(method).parameters.values()), None)
-    return first is not None and first.kind is first.VAR_POSITIONAL
+            _log.error("ALARM: every call of %s will fail (%s). %s", name, error, advice)
+        declared = _signature_of(self._method, follow_wrapped=True)
+        first = next(iter(declared.parameters.values()), None)
+        if not self.names and first is not None and first.kind is first.VAR_POSITIONAL:
+            _log.warning(
+                "%s takes only *args, so it receives only the branch. If it needs `payload` and `done`, use "
+                "functools.wraps in its decorator",
+                name,
+            )
+        elif _named(declared) and any(each.kind is each.VAR_POSITIONAL for each in self._signature.parameters.values()):
+            _log.error("ALARM: %s will receive the wrong arguments, unless its decorator adapts them. %s", name, advice)
 
 
 def _signature_of(method: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
@@ -58,7 +61,7 @@ def _named(signature: inspect.Signature) -> tuple[str, ...]:
     given = list(signature.parameters.values())[1:]
     if any(each.kind is not each.POSITIONAL_OR_KEYWORD for each in given):
         return ()
-    names = tuple("done" if each.name == "result" else each.name for each in given)
+    names = tuple("done" if each.name == "result" else each.name.lstrip("_") for each in given)
     if names == ("done", "payload") or (names in (("done",), ("payload",)) and given[0].default is given[0].empty):
         return names
     return ()

@@ -135,7 +135,7 @@ class RunningCall:
     def log_alarm(self, what: str, *, is_loss: bool = False, with_stack: bool = False) -> None:
         """Logs an alarm about a mistake that does not fail the call. what: continues the function's name.
 
-        is_loss: work may be missing from this branch, so the log names it even if the alarm is a repeat.
+        is_loss: the data of this branch may be wrong, so the log names it even if the alarm is a repeat.
         with_stack: the application's faulty code is running, so the stack shows where it is.
         """
         now_s, last_s = time.monotonic(), _alarmed_s.get((self.name, what))
@@ -143,7 +143,7 @@ class RunningCall:
             _alarmed_s[self.name, what] = now_s
             _log.error("ALARM: in %s, %s %s", _named(self.branch), self.name, what, stack_info=with_stack)
         elif is_loss:
-            _log.warning("%s may be missing work too: see the last alarm about %s", _named(self.branch), self.name)
+            _log.warning("%s may be affected too: see the last alarm about %s", _named(self.branch), self.name)
 
 
 current_call: Final[ContextVar[RunningCall | None]] = ContextVar("outlast_call", default=None)

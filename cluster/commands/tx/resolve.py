@@ -63,7 +63,10 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
     if before is not None:
         _warn_of_repetition(arguments, before)
     if is_saga(txn):
-        complain("take a new backup now: restoring an older one could make Outlast repeat work done manually", OK)
+        complain(
+            "warning: take a new backup now. Restoring an older one could make Outlast repeat your manual work",
+            OK,
+        )
     name = branch["participant"]
     # Running a saga step requires its payload, which this response does not include.
     can_tell = not (is_saga(txn) and arguments.outcome == "commit")

@@ -5,6 +5,9 @@ import functools
 import socket
 import urllib.request
 from contextlib import closing
+from http.client import HTTPException
+from types import SimpleNamespace
+from urllib.error import HTTPError
 
 import aiohttp
 import pytest
@@ -14,7 +17,7 @@ from redis.retry import Retry
 
 from outlast import Refuse
 from outlast.coordinator.protocol.messages import Acked, Commit, Do, Done, Halt, Pending, Prepare, Refused, Undo
-from outlast.participants.calls import running
+from outlast.participants.calls import adapter_alarms, running
 from outlast.participants.calls.doubtful_outcomes import lost_response
 from outlast.participants.per_branch import Held
 from outlast.participants.server import start
@@ -103,7 +106,7 @@ async def test_a_result_that_is_not_json_reaches_the_compensation(opened, work):
         assert adapter.received is adapter.result
 
 
-@pytest.mark.parametrize(("kind", "answer"), [("step", Refused), ("pivot", Refused), ("retry", Pending)])
+@pytest.mark.parametrize(("kind", "answer"), [("pivot", Refused), ("retry", Pending)])
 async def test_a_returned_refusal_refuses(opened, kind, answer):
     async with opened(Returning) as adapter:
         adapter.result = Refuse("declined")
@@ -121,26 +124,129 @@ async def test_a_retryable_refusal_after_a_timeout_does_not_hide_the_charge(open
         assert adapter.charge == ("reversed" if kind == "step" else "open")
 
 
-async def test_a_final_refusal_after_a_timeout_raises_an_alarm(opened, caplog):
+@pytest.mark.parametrize(("work", "method"), [(Do, "do"), (Prepare, "prepare")])
+async def test_a_final_refusal_after_a_timeout_raises_an_alarm(opened, caplog, work, method):
     async with opened(RefusingOnTimeout) as adapter:
         adapter.retryable, adapter.faults = False, [TimeoutError()]
-        assert isinstance(await adapter.send(Do), Refused)
-    assert "RefusingOnTimeout.do raised Refuse after TimeoutError" in caplog.text
+        assert isinstance(await adapter.send(work), Refused)
+    assert f"RefusingOnTimeout.{method} raised Refuse after TimeoutError" in caplog.text
 
 
-async def with_aiohttp(port):
-    async with aiohttp.request("POST", f"http://127.0.0.1:{port}", timeout=aiohttp.ClientTimeout(sock_read=0.05)):
-        pass
+async def test_without_a_search_a_refusal_after_a_timeout_does_not_run_a_cancelled_pivot(opened, caplog):
+    class WithoutSearch(RefusingOnTimeout):
+        find_done = Blind.find_done
+
+    async with opened(WithoutSearch) as adapter:
+        adapter.faults = [TimeoutError()]
+        await adapter.send(Do, kind="pivot")
+        assert await adapter.send(Halt) == Refused(gid="shop-1-1", branch="b", reason="halted")
+    assert "raised Refuse after TimeoutError" in caplog.text
 
 
-async def with_urllib(port):
-    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    await asyncio.to_thread(direct.open, f"http://127.0.0.1:{port}", timeout=0.05)
+async def test_a_search_that_times_out_does_not_restart_the_wait_for_late_work(opened, clock):
+    class SlowSearch(Blind):
+        async def find_done(self, branch, payload):
+            if self.faults:
+                raise Refuse("search_failed", retryable=True) from self.faults.pop()
+
+    async with opened(SlowSearch) as adapter:
+        adapter.faults = [OSError("no response"), TimeoutError()]
+        await adapter.send(Do, kind="pivot")
+        clock.now_s += adapters.SETTLED_S
+        assert isinstance(await adapter.send(Halt), Pending)
+        assert isinstance(await adapter.send(Halt), Refused)
 
 
-async def with_redis(port):
-    with closing(redis.Redis("127.0.0.1", port, socket_timeout=0.05, retry=Retry(NoBackoff(), 0))) as client:
+@pytest.mark.parametrize("retryable", [True, False])
+@pytest.mark.parametrize("charge", ["open", None])
+async def test_a_refusal_that_leaves_work_behind_raises_an_alarm(opened, caplog, retryable, charge):
+    async with opened(Searching) as adapter:
+        adapter.charge, adapter.indexed, adapter.faults = charge, True, [Refuse("gateway", retryable=retryable)]
+        assert (await adapter.send(Do)).reason == "gateway"
+        assert adapter.charge == charge
+    assert ("`find_done` then reported the work as done" in caplog.text) == (charge is not None)
+
+
+async def test_a_hanging_search_delays_only_one_refusal(opened, monkeypatch):
+    class Hanging(Blind):
+        searches = 0
+
+        async def find_done(self, branch, payload):
+            self.searches += 1
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(adapter_alarms, "VERIFY_WITHIN_S", 0.01)
+    async with opened(Hanging) as adapter:
+        adapter.faults = [Refuse("busy", retryable=True), Refuse("declined")]
+        assert [(await adapter.send(Do)).reason for _ in range(2)] == ["busy", "declined"]
+        assert adapter.searches == 1
+
+
+async def test_an_ordinary_step_that_returns_a_refusal_is_compensated(opened):
+    async with opened(Returning) as adapter:
+        adapter.result, adapter.received = Refuse("timeout"), "not called"
+        assert "instead of raising it" in (await adapter.send(Do)).reason
+        assert adapter.received is None
+
+
+@pytest.mark.parametrize(
+    ("returned", "logged"),
+    [
+        (Refuse("spent"), "returned the exception Refuse"),
+        (SimpleNamespace(status_code=503), "returned a response with status 503"),
+        (False, "returned False"),
+        (SimpleNamespace(status_code=409), None),
+        (SimpleNamespace(status=204), None),
+    ],
+)
+async def test_a_compensation_that_returns_its_failure_is_reported(opened, caplog, returned, logged):
+    class Reporting(Blind):
+        async def undo(self, branch, payload, done):
+            return returned
+
+    async with opened(Reporting) as adapter:
+        await adapter.send(Do)
+        assert isinstance(await adapter.send(Undo), Acked)
+    assert logged in caplog.text if logged else "counts as success" not in caplog.text
+
+
+async def test_a_pivot_that_returns_an_error_response_raises_an_alarm(opened, caplog):
+    async with opened(Returning) as adapter:
+        adapter.result = SimpleNamespace(status_code=402)
+        await adapter.send(Do, kind="pivot")
+    assert "Returning.do returned a response with status 402" in caplog.text
+
+
+async def with_aiohttp(port, timeout_s):
+    timeout = aiohttp.ClientTimeout(sock_read=timeout_s)
+    async with aiohttp.request("POST", f"http://127.0.0.1:{port}", timeout=timeout, raise_for_status=True) as response:
+        await response.read()
+
+
+async def with_urllib(port, timeout_s):
+    def call():
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        try:
+            with direct.open(f"http://127.0.0.1:{port}", timeout=timeout_s) as response:
+                response.read()
+        except HTTPError as error:
+            error.close()
+            raise
+
+    await asyncio.to_thread(call)
+
+
+async def with_redis(port, timeout_s):
+    with closing(redis.Redis("127.0.0.1", port, socket_timeout=timeout_s, retry=Retry(NoBackoff(), 0))) as client:
         await asyncio.to_thread(client.ping)
+
+
+async def refusal_after(call):
+    with pytest.raises((OSError, HTTPException, aiohttp.ClientError, redis.RedisError)) as raised:
+        await call
+    refusal = Refuse("failed")
+    refusal.__context__ = raised.value
+    return refusal
 
 
 @pytest.mark.parametrize("call", [with_aiohttp, with_urllib, with_redis])
@@ -150,13 +256,25 @@ async def test_a_silent_server_is_told_apart_from_one_that_is_down(call, listens
         server.bind(("127.0.0.1", 0))
         if listens:
             server.listen()
-        with pytest.raises((OSError, redis.RedisError)) as raised:
-            await call(server.getsockname()[1])
-    refusal = Refuse("failed")
-    refusal.__context__ = raised.value
+        refusal = await refusal_after(call(server.getsockname()[1], 0.05 if listens else 60))
     assert (lost_response(refusal) is not None) == listens
     refusal.__cause__ = None  # as `from None` does
     assert lost_response(refusal) is None
+
+
+@pytest.mark.parametrize("call", [with_aiohttp, with_urllib])
+@pytest.mark.parametrize(("status", "missing_bytes", "is_unknown"), [(200, 9, True), (504, 0, True), (402, 0, False)])
+async def test_a_truncated_response_or_a_gateway_error_is_not_a_definite_failure(
+    call, status, missing_bytes, is_unknown
+):
+    async def respond(reader, writer):
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(f"HTTP/1.1 {status} Status\r\nContent-Length: {missing_bytes}\r\n\r\n".encode())
+
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        refusal = await refusal_after(call(server.sockets[0].getsockname()[1], 60))
+    assert (lost_response(refusal) is not None) == is_unknown
 
 
 async def test_a_redis_pipeline_that_is_not_awaited_fails_the_step(opened, caplog, tmp_path):
@@ -186,8 +304,8 @@ async def only_payload(self, branch, payload):
 
 
 @functools.wraps(swapped)
-async def passing_on(*arguments):
-    await swapped(*arguments)
+async def adapting(self, branch, *arguments):
+    await swapped(self, branch, *reversed(arguments))
 
 
 @functools.wraps(swapped)
@@ -196,7 +314,7 @@ async def reordering(self, branch, payload, done):
 
 
 @pytest.mark.parametrize(
-    "method", [swapped, only_result, only_payload, passing_on, reordering], ids=lambda each: each.__code__.co_name
+    "method", [swapped, only_result, only_payload, reordering], ids=lambda each: each.__code__.co_name
 )
 @pytest.mark.parametrize(("work", "end"), [(Do, Undo), (Prepare, Commit)])
 async def test_parameters_receive_what_their_names_say(opened, caplog, method, work, end):
@@ -208,6 +326,17 @@ async def test_parameters_receive_what_their_names_say(opened, caplog, method, w
         assert isinstance(await adapter.send(end), Acked)
         assert adapter.received == (PAYLOAD, "ch1")
     assert "ALARM" not in caplog.text
+
+
+async def test_a_decorator_with_variadic_parameters_gets_the_standard_order_and_an_alarm(opened, caplog):
+    class Decorated(Returning):
+        undo = adapting
+
+    async with opened(Decorated) as adapter:
+        await adapter.send(Do)
+        await adapter.send(Undo)
+        assert adapter.received == (PAYLOAD, "ch1")
+    assert "unless its decorator adapts them" in caplog.text
 
 
 async def test_a_compensation_that_cannot_be_called_is_reported_at_startup(opened, caplog):

@@ -12,7 +12,7 @@ from outlast.coordinator.reading.false_approvals import looks_like_refusal
         "No",
         "rejected",
         {"approved": False},
-        {"approved": 0, "by": "finance"},
+        {"approved": 0, "id": 7},
         {"ok": False},
         {"is_approved": False},
         {"refused": "too late"},

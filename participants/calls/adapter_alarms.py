@@ -1,0 +1,134 @@
+"""Logs alarms about the doubtful results and refusals of a `PerBranchManager`, without changing any outcome."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from ..manager import BranchId
+from .doubtful_outcomes import contains_bytes, http_status, looks_like_no_match
+from .running import OutsideWrites, RunningCall
+
+_log = logging.getLogger(__name__)
+
+VERIFY_WITHIN_S: Final = 2.0
+"""How long a refusal may be delayed by the search that verifies it."""
+
+_VERIFY_PAUSE_S: Final = 60.0
+"""How long refusals go unverified after a search has timed out, to spare a struggling service."""
+
+_REPEATED: Final = (404, 409, 410)
+"""The statuses with which services commonly answer a repeated commit, abort or compensation."""
+
+
+class AdapterAlarms:
+    """The alarms about the methods of the class named `adapter`."""
+
+    def __init__(self, adapter: str) -> None:
+        self._adapter = adapter
+        self._is_verifying = False
+        self._paused_until_s = 0.0
+
+    def check_found(self, key: BranchId, found: Any) -> None:
+        """Checks a value from `find_done` that is about to be used as a step's result."""
+        if looks_like_no_match(found):
+            self._alarm(
+                "find_done",
+                key,
+                f"returned {found!r:.40}, which Outlast took as the result of completed work. Check the data. Return "
+                "None if nothing was found, and a value that is not empty otherwise",
+            )
+
+    def check_stored(self, method: str, key: BranchId, result: Any) -> None:
+        """Checks a result that is stored as JSON, and that a later method may read as `done`."""
+        if contains_bytes(result):
+            self._alarm(
+                method,
+                key,
+                "returned bytes, but the parameter `done` will receive them as base64 text. Return a string instead "
+                "(with Redis, set decode_responses=True)",
+                is_loss=False,
+            )
+
+    def check_unstorable(self, method: str, key: BranchId, result: Any) -> None:
+        """Checks the result of a step that counts as done, although that result is not JSON."""
+        if method == "find_done":  # for example, a cursor without rows
+            self._alarm(
+                method,
+                key,
+                f"returned an object of type {type(result).__name__}, which Outlast took to mean that the step is "
+                "done. Check the data. Return a JSON value, or None if nothing was found",
+            )
+        else:
+            self._check_success(method, key, result)
+
+    def check_ignored(self, method: str, key: BranchId, returned: Any) -> None:
+        """Checks the return value of `commit`, `abort` or `undo`, which has no effect."""
+        if returned is False:  # this may only mean that there was nothing left to do
+            _log.warning(
+                "%s.%s returned False for branch %s of %s, which counts as success. To report a failure, raise an "
+                "exception",
+                self._adapter,
+                method,
+                key.branch,
+                key.gid,
+            )
+        elif returned is not None and http_status(returned) not in _REPEATED:
+            self._check_success(method, key, returned)
+
+    def refused_after(self, method: str, key: BranchId, error: BaseException) -> None:
+        """Reports a refusal that Outlast accepts, although `error` has left the outcome unknown."""
+        advice = "Let such errors propagate"
+        if method != "find_done":
+            advice += ", or write `raise Refuse(...) from None` if nothing can have changed"
+        self._alarm(
+            method,
+            key,
+            f"raised Refuse after {type(error).__name__}, but the service may have done the work, and Outlast may "
+            f"never reverse it. Check the data. {advice}",
+        )
+
+    async def verify_refusal(self, key: BranchId, search: Callable[[], Awaitable[Any]]) -> None:
+        """Checks that a `do` that has refused has left no work behind. Only one such search runs at a time.
+
+        The work is not compensated: a search by order number, for example, could have found another saga's work.
+        """
+        if self._is_verifying or time.monotonic() < self._paused_until_s:
+            return
+        self._is_verifying = True
+        try:
+            async with asyncio.timeout(VERIFY_WITHIN_S):
+                found = await search()
+        except Exception as error:  # noqa: BLE001  # an invalid payload or an outage fails the search too
+            _log.info("the refusal of step %s of %s was not verified: %s", key.branch, key.gid, type(error).__name__)
+            if isinstance(error, TimeoutError):
+                self._paused_until_s = time.monotonic() + _VERIFY_PAUSE_S
+            return
+        finally:
+            self._is_verifying = False
+        if found is not None and not looks_like_no_match(found):
+            self._alarm(
+                "do",
+                key,
+                "raised Refuse, but `find_done` then reported the work as done. Outlast may repeat that work, or never "
+                "reverse it. Check the data. Raise Refuse only if nothing has changed, and make sure that `find_done` "
+                "finds only this step's work",
+            )
+
+    def _check_success(self, method: str, key: BranchId, returned: Any) -> None:
+        if isinstance(returned, Exception):
+            what = f"the exception {type(returned).__name__}"
+        elif (status := http_status(returned)) is not None and status >= 400:
+            what = f"a response with status {status}"
+        else:
+            return
+        self._alarm(
+            method,
+            key,
+            f"returned {what}, but any return value counts as success. Check the data. To report a failure, raise an "
+            "exception",
+        )
+
+    def _alarm(self, method: str, key: BranchId, what: str, *, is_loss: bool = True) -> None:
+        RunningCall(f"{self._adapter}.{method}", key, OutsideWrites.DECLARED).log_alarm(what, is_loss=is_loss)
