@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
-from .dropped import is_collected, on_dropped_coroutine
+from .dropped import is_collected, of_unknown_origin, on_dropped_coroutine
 from .references import holds
 from .running import RunningCall
 
@@ -27,14 +27,18 @@ class _Watch:
         self.is_over = False
 
     def notice(self, coroutine: Coroutine[Any, Any, Any]) -> bool:
-        # A collected coroutine may be left over from another call.
-        if self.is_over or self.call.restarts or is_collected():
+        if self.is_over or self.call.restarts:
             return self.call.restarts
         what = f"called {getattr(coroutine, '__qualname__', coroutine)}() without await, so it did not run"
         own = (self.owner, *self.arguments, *_attributes_of(self.owner), *_globals_of(self.method))
         # A Redis pipeline does not refer to the client that created it, but the two share a pool.
         pools = [inspect.getattr_static(each, "connection_pool", None) for each in own]
-        if holds(coroutine, [each for each in (*own, *pools) if not isinstance(each, _VALUES)]):
+        is_work = holds(coroutine, [each for each in (*own, *pools) if not isinstance(each, _VALUES)])
+        if is_collected():  # it may be left over from another call, so this call must not fail
+            if is_work:
+                self.call.alarm(f"may have made {of_unknown_origin(coroutine)}")
+            return False
+        if is_work:
             self.mistake = self.mistake or what
             return True
         self.call.alarm(what, is_loss=True)

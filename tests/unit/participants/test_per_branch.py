@@ -1,6 +1,7 @@
 """An adapter for a payment service: after any failure, what it reports agrees with the charges at the service."""
 
 import asyncio
+import gc
 import sqlite3
 from contextlib import closing
 from types import SimpleNamespace
@@ -303,3 +304,17 @@ async def test_an_unrelated_missing_await_only_raises_an_alarm(opened, caplog):
         with pytest.warns(RuntimeWarning, match="never awaited"):
             assert isinstance(await adapter.send(Do, kind="retry"), Done)
     assert "ALARM: in branch b of shop-1-1, Pausing.do called sleep() without await" in caplog.text
+
+
+async def test_a_missing_await_that_only_the_garbage_collector_finds_raises_an_alarm(opened, caplog):
+    class InCycle(Forwarding):
+        async def do(self, branch, payload):
+            cycle = [self.stream.add("message")]
+            cycle.append(cycle)
+            del cycle
+            gc.collect()
+
+    async with opened(InCycle) as adapter:
+        with pytest.warns(RuntimeWarning, match="never awaited"):
+            assert isinstance(await adapter.send(Do, kind="retry"), Done)
+    assert "InCycle.do may have made a call of Stream.add() without await" in caplog.text
