@@ -104,6 +104,9 @@ class AdapterAlarms:
             _log.info("the refusal of step %s of %s was not verified: %s", key.branch, key.gid, type(error).__name__)
             if isinstance(error, TimeoutError):
                 self._paused_until_s = time.monotonic() + _VERIFY_PAUSE_S
+                _log.warning(
+                    "%s.find_done timed out, so refusals go unchecked for %g s", self._adapter, _VERIFY_PAUSE_S
+                )
             return
         finally:
             self._is_verifying = False
