@@ -358,7 +358,7 @@ async def test_the_log_names_every_branch_that_may_have_lost_work(bench, caplog)
 
     for _ in range(2):
         assert await run_as(bench, "operation", work) is None
-    lines = [line for line in caplog.messages if "missing" in line]
+    lines = [line for line in caplog.messages if "are missing" in line or "may be affected too" in line]
     assert [("ALARM" in line, gid in line) for gid, line in zip(gids, lines, strict=True)] == [
         (True, True),
         (False, True),

@@ -18,7 +18,7 @@ from outlast.coordinator.protocol.entries import BranchPlan
 from outlast.coordinator.protocol.messages import Do, Halt, Stamp, Undo
 from outlast.coordinator.protocol.transaction import Decision, StepKind, VoteKind
 from outlast.coordinator.reading.json_text import json_plain, json_value
-from outlast.coordinator.restore.questions import NoAnswer, ParticipantQueries
+from outlast.coordinator.restore.questions import ListedBranch, NoAnswer, ParticipantQueries
 from outlast.participants.manager import Envelope
 from outlast.participants.operations import Operations
 from outlast.participants.rules.step import Sagas
@@ -176,8 +176,9 @@ async def test_results_from_after_the_backup_are_available_to_later_steps(shops)
 
 @pytest.mark.slow
 async def test_results_that_are_too_large_are_left_out(shops, monkeypatch):
-    async def results(_self, _participant, _gid):
-        return {"y": b"1" * (300 << 10), "p": b'{"of":"p"}'}
+    async def results(_self, _participant, gid):
+        stored = {"y": b"1" * (300 << 10), "p": b'{"of":"p"}'}
+        return {name: ListedBranch(gid, name, "done", result=result) for name, result in stored.items()}
 
     monkeypatch.setattr(ParticipantQueries, "results", results)
     async with Shopping(shops) as life:
