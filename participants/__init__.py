@@ -18,6 +18,7 @@
     enlisted        the base class for a branch that runs on an application's own connection
     sync_enlisted   the same for synchronous code, with the parts that Django and SQLAlchemy need
     per_branch      the base class for a custom resource manager, written as a few coroutines
+    adapters/       the implementation of that class
     events/         the transactional outbox: publishes events and delivers them to subscribers
     records/        the SQLite tables that store the state of branches and steps
     lost_tables     reports that Outlast's tables were created or recreated

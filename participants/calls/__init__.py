@@ -8,11 +8,6 @@
     validate_call        keeps Pydantic's `validate_call` from converting an argument twice
     placement            decides whether a plain function runs in a thread or on the event loop
     threaded             runs a plain function in a thread
-    plain_methods        does the same for the methods of a custom resource manager
-    missing_awaits       notices a missing `await` in those methods
-    method_parameters    works out which arguments those methods take
-    doubtful_outcomes    recognizes their ambiguous results and refusals
-    adapter_alarms       logs alarms about those
     thread_pool          a bounded pool of threads that may get stuck
     bridge               runs a thread's statements in the task of its call
     sync_branch          the base class of the branches that functions receive in a thread

@@ -11,7 +11,7 @@ from outlast.coordinator.protocol.messages import (
     Prepare,
     Stamp,
 )
-from outlast.participants import per_branch
+from outlast.participants.adapters import methods
 from outlast.participants.manager import Envelope
 from outlast.participants.per_branch import Held, PerBranchManager
 
@@ -69,7 +69,7 @@ class Searching(Blind):
 @pytest.fixture
 def clock(monkeypatch):
     clock = SimpleNamespace(now_s=0.0)
-    monkeypatch.setattr(per_branch, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    monkeypatch.setattr(methods, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
     return clock
 
 

@@ -17,8 +17,9 @@ from redis.retry import Retry
 
 from outlast import Refuse
 from outlast.coordinator.protocol.messages import Acked, Commit, Do, Done, Halt, Pending, Prepare, Refused, Undo
-from outlast.participants.calls import adapter_alarms, running
-from outlast.participants.calls.doubtful_outcomes import lost_response
+from outlast.participants.adapters import alarms as adapter_alarms
+from outlast.participants.adapters.doubtful_outcomes import lost_response
+from outlast.participants.calls import running
 from outlast.participants.per_branch import Held
 from outlast.participants.server import start
 from tests.support import adapters

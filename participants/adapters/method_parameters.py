@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final
 
-from .variable_loads import loads_in
+from ..calls.variable_loads import loads_in
 
 _log = logging.getLogger(__name__)
 

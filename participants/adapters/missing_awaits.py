@@ -12,9 +12,9 @@ from contextvars import ContextVar
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
-from .dropped import is_collected, of_unknown_origin, on_dropped_coroutine
-from .references import holds
-from .running import RunningCall
+from ..calls.dropped import is_collected, of_unknown_origin, on_dropped_coroutine
+from ..calls.references import holds
+from ..calls.running import RunningCall
 
 _VALUES: Final = (type(None), int, float, str, bytes, type, FunctionType, ModuleType)
 """Unrelated code can hold the same object of one of these types."""

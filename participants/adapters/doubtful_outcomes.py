@@ -9,7 +9,7 @@ from dataclasses import fields, is_dataclass
 from inspect import getattr_static
 from typing import Final
 
-from .outcomes import Refuse
+from ..calls.outcomes import Refuse
 
 # Client libraries share no base class for these errors, but they name them alike.
 _NOT_SENT: Final = re.compile(

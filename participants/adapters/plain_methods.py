@@ -11,13 +11,13 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any
 
+from ..calls.outcomes import Refuse
+from ..calls.placement import Placement, placement_of
+from ..calls.running import OutsideWrites, RunningCall
+from ..calls.thread_pool import ThreadPool
+from ..calls.threaded import NEEDS_THE_LOOP, ThreadedCall
 from ..manager import BranchId
 from .missing_awaits import require_awaits
-from .outcomes import Refuse
-from .placement import Placement, placement_of
-from .running import OutsideWrites, RunningCall
-from .thread_pool import ThreadPool
-from .threaded import NEEDS_THE_LOOP, ThreadedCall
 
 
 class MethodCaller:

@@ -6,9 +6,9 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from ..calls.running import OutsideWrites, RunningCall
 from ..manager import BranchId
 from .doubtful_outcomes import contains_bytes, http_status, looks_like_no_match
-from .running import OutsideWrites, RunningCall
 
 _log = logging.getLogger(__name__)
 

@@ -1,0 +1,182 @@
+"""Runs the branches of two-phase commits with an adapter's `prepare`, `commit` and `abort`."""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from outlast.coordinator.protocol.messages import (
+    Abort,
+    Answer,
+    Gid,
+    Pending,
+    Prepare,
+    Prepared,
+    ReadOnly,
+    Refused,
+    Request,
+    Stamp,
+    Vote,
+)
+from outlast.coordinator.reading.json_text import json_value
+
+from ..manager import BranchId, Unavailable
+from ..operations import Refuse, refusal_of, refused, result_of
+from ..records.branch_tables import Records, StoredBranch
+from ..rules.branch import BranchRecord, Horizon, State, Work, finish, receive
+from .doubtful_outcomes import lost_response
+from .file import PRUNED_PER_MESSAGE, AdapterFile, stored_value
+from .methods import AdapterMethods
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Held:
+    """Returned by `prepare`: the work is durable and awaits the decision. `result` is sent with the vote."""
+
+    result: Any = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Unchanged:
+    """Returned by `prepare`: the branch is read-only, so no commit or abort will follow."""
+
+    result: Any = None
+
+
+class BranchRunner:
+    """Does the work that the state machine in `rules.branch` asks for, and stores its records."""
+
+    def __init__(self, methods: AdapterMethods, file: AdapterFile, now: Callable[[], float]) -> None:
+        self._methods = methods
+        self._file = file
+        self._now = now
+        self._with_arguments = [name for name in ("commit", "abort") if methods.parameters[name].names]
+
+    async def answer(self, gid: Gid, message: Request, stamp: Stamp, horizon: Horizon) -> Answer:
+        """Handles one message about a branch."""
+        key = BranchId(message.gid, message.branch)
+        record = await self._file.transact(lambda records: records.load(gid, key.branch))
+        before = record.branch if record is not None else BranchRecord()
+        step = receive(before, horizon, message, stamp)
+        payload = stored_value(record.redo) if record is not None else None
+        try:
+            match step.work:
+                case Work.RUN:
+                    assert isinstance(message, Prepare)
+                    again = await self._record_attempt(gid, key, horizon)
+                    vote, interrupted, unsent = await self._vote(message, stamp.deadline_ms)
+                    if isinstance(vote, Refused):
+                        # Stored before the cleanup, so that a retry cannot run `prepare` again: a service would replay
+                        # its success for work that `abort` has reversed. See `FAILED` in `rules.branch`.
+                        failed = BranchRecord(state=State.PREPARED, reason=vote.reason, retryable=vote.retryable)
+                        record = await self._file.transact(partial(self._store_failed, gid, message, failed, horizon))
+                        await self._clean_up(key, message, interrupted or again, unsent)
+                    step = finish(step.branch, vote)
+                case Work.APPLY:
+                    await self._methods.end("commit", key, payload, stored_value(before.result))
+                case Work.UNDO if before.reason is not None:  # the cleanup of a failed prepare is not finished
+                    await self._clean_up(key, message)
+                case Work.UNDO:
+                    await self._methods.end("abort", key, payload, stored_value(before.result))
+                case _ if isinstance(message, Abort) and step.branch != before:
+                    # No record, but a crash may have come between the work and its record.
+                    await self._clean_up(key, message)
+        except Refuse as refuse:
+            return Pending(gid=key.gid, branch=key.branch, reason=refuse.reason)
+        if step.branch != before or not self._file.has_saved(gid.cluster, horizon):
+            store = partial(self._store, gid, message, record, step.branch, horizon)
+            await self._methods.watch(key, self._file.save(gid.cluster, horizon, store))
+        if step.answer is None:
+            raise Unavailable(
+                f"{key} is still running, although messages about one branch are never handled concurrently"
+            )
+        if type(step.answer) is Prepared and ("abort" in self._with_arguments or self._methods.has("find_done")):
+            # Without the record, `abort` would lack its arguments or not be called at all.
+            return Prepared(gid=key.gid, branch=key.branch, result=step.answer.result, reserved=True)
+        return step.answer
+
+    async def _record_attempt(self, gid: Gid, key: BranchId, horizon: Horizon) -> bool:
+        """Records a call of `prepare` before it is made. Returns whether an earlier call may have been interrupted."""
+        if not self._methods.has(
+            "find_done"
+        ):  # `abort` follows every refusal at once, so the answer would change nothing
+            return False
+
+        def begin(records: Records) -> bool:
+            records.attempts.prune(gid.cluster, horizon.floor, PRUNED_PER_MESSAGE)
+            return records.attempts.begin(gid, key.branch)
+
+        return await self._file.transact(begin)
+
+    async def _vote(self, message: Prepare, deadline_ms: int | None) -> tuple[Vote, bool, Any]:
+        """Runs `prepare`.
+
+        Returns the vote, whether the work of a refused branch may still appear, and a result that cannot be sent.
+        """
+        key = BranchId(message.gid, message.branch)
+        within_s = (
+            self._methods.work_within_s if deadline_ms is None else min(self._methods.work_within_s, deadline_ms / 1000)
+        )
+        done = None
+        try:
+            async with asyncio.timeout(within_s):
+                done = await self._methods.watch(key, self._prepare(key, json_value(message.payload)))
+            result = result_of(done.result)
+        except Exception as error:  # noqa: BLE001  # whatever the work raises, it only loses its vote
+            if isinstance(error, TimeoutError):
+                refuse = Refuse("too_slow", retryable=True)
+            else:
+                refuse = refusal_of(error, key)
+            if done is not None:  # the work succeeded, but its result cannot be sent
+                self._methods.interruptions.note(key)
+            nothing_left = done is None and isinstance(error, Refuse)
+            if nothing_left and self._methods.has("find_done") and (cause := lost_response(refuse)) is not None:
+                self._methods.alarms.refused_after("prepare", key, cause)  # the cleanup will not wait for late work
+            return refused(key, refuse), not nothing_left, None if done is None else done.result
+        if isinstance(done, Held) and any(self._methods.parameters[name].reads_done for name in self._with_arguments):
+            self._methods.alarms.check_stored("prepare", key, done.result)
+        vote = Prepared if isinstance(done, Held) else ReadOnly
+        return vote(gid=key.gid, branch=key.branch, result=result), False, None
+
+    async def _prepare(self, key: BranchId, payload: Any) -> Held | Unchanged:
+        """Calls `prepare`, and checks its return value: another object with a `result` would pass as read-only."""
+        done = await self._methods.call("prepare", key, payload)
+        if not isinstance(done, Held | Unchanged):
+            raise TypeError(
+                f"{self._methods.class_name}.prepare must return Held() or Unchanged(), not {type(done).__name__}"
+            )
+        return done
+
+    async def _clean_up(self, key: BranchId, message: Request, interrupted: bool = True, unsent: Any = None) -> None:
+        """Aborts the possible effects of a `prepare` that has not voted yes."""
+        payload = stored_value(message.payload) if isinstance(message, Prepare) else None
+        await self._methods.reverse("abort", key, payload, unsent, interrupted)
+
+    def _store(
+        self,
+        gid: Gid,
+        message: Request,
+        record: StoredBranch | None,
+        after: BranchRecord,
+        horizon: Horizon,
+        records: Records,
+    ) -> None:
+        """Stores a branch's record, and prunes old ones. Runs in the record file's thread."""
+        if record is not None:
+            records.update(record.id, after)
+        elif after.state is not State.UNKNOWN:
+            at = redo = None
+            if after.state is State.PREPARED and isinstance(message, Prepare):
+                at = self._now()
+                # The leading space marks this as not being a reservation, whose payload begins with a brace.
+                redo = b" " + message.payload if self._with_arguments else None
+            records.insert(gid, message.branch, after, epoch=horizon.epoch, at=at, redo=redo)
+        records.prune(gid.cluster, horizon.floor, PRUNED_PER_MESSAGE)
+
+    def _store_failed(
+        self, gid: Gid, message: Prepare, failed: BranchRecord, horizon: Horizon, records: Records
+    ) -> StoredBranch:
+        """Stores the record of a failed prepare that awaits its cleanup. Runs in the record file's thread."""
+        row_id = records.insert(gid, message.branch, failed, epoch=horizon.epoch, at=self._now())
+        return StoredBranch(id=row_id, branch=failed)
