@@ -249,7 +249,8 @@ def _steps_before(txn: Transaction, branch: Branch) -> tuple[str, ...]:
     while ahead:
         name = ahead.pop(0)
         if name in waits:
-            ahead += waits.pop(name)
+            ahead += waits[name]
+            waits[name] = ()  # another path may lead here too, and a restore counts every name as a completed step
         else:
             found[name] = None
     return tuple(found)

@@ -135,6 +135,14 @@ def test_a_do_message_describes_the_structure_of_the_saga():
     assert send == Send(participant="p-p", message=message, expires_at=1100)
 
 
+def test_a_wait_that_is_reached_twice_is_not_named_as_a_predecessor():
+    plan = {"a": (STEP, ()), "v": (WAIT, ("a",)), "w": (WAIT, ("v",)), "b": (STEP, ("v", "w"))}
+    txn = went_on(begun(plan, for_ms={"v": 5, "w": 5}), *done("a"))
+    txn = went_on(went_on(txn, expired=True, at=105), expired=True, at=110)
+    (send,) = [effect for effect in P.owed(txn) if isinstance(effect, Send)]
+    assert (send.message.after, send.message.deciding) == (("a",), 2)
+
+
 def test_a_step_is_sent_when_all_before_it_are_done_in_applied_state():
     txn = begun(DIAMOND)
     assert sent(txn) == {"do a"}

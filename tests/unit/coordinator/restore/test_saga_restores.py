@@ -12,6 +12,7 @@ from collections import Counter
 import pytest
 
 from outlast.coordinator.ledger.found_sagas import caught_up, found_saga
+from outlast.coordinator.protocol import saga as saga_rules
 from outlast.coordinator.protocol.entries import Begun, BranchPlan, BranchVote, Header, Progressed, Reconciled
 from outlast.coordinator.protocol.invariants import check, check_owed
 from outlast.coordinator.protocol.messages import Do, Done, Refused, Stamp, Started, Undo
@@ -39,17 +40,35 @@ PLANS = [
 ]
 
 
+def random_plan(rng):
+    """A valid plan with any dependencies, including redundant ones, and with many waits."""
+    plan = {}
+
+    def add(name, kind, required=""):
+        plan[name] = kind, "".join(other for other in plan if other in required or rng.random() < 0.6)
+
+    for name in "abcd"[: rng.randint(1, 4)]:
+        add(name, rng.choice([STEP, WAIT]))
+    add("e", STEP)
+    if rng.random() < 0.3:
+        add("p", PIVOT, required="abcde")
+    if rng.random() < 0.3:
+        add("r", RETRY, required="p")
+    return plan
+
+
 class Life:
     """One saga.
 
     asks: whether its participants are asked after the restore.
     approvals: whether some steps wait for an approver, who gives the same answer if asked again.
+    any_plan: whether the plan is random, rather than one of `PLANS`.
     """
 
-    def __init__(self, seed, *, asks=True, approvals=False):
+    def __init__(self, seed, *, asks=True, approvals=False, any_plan=False):
         self.rng = random.Random(seed)
         self.asks = asks
-        self.plan = self.rng.choice(PLANS)
+        self.plan = random_plan(self.rng) if any_plan else self.rng.choice(PLANS)
         self.refuses = {name for name, (kind, _) in self.plan.items() if kind is not RETRY and self.rng.random() < 0.12}
         self.parts = {name: StepRecord() for name, (kind, _) in self.plan.items() if kind is not WAIT}
         self.approvals = {name for name in self.parts if approvals and self.rng.random() < 0.4}
@@ -158,6 +177,10 @@ class Life:
         if at is not None and self.txn.ended_at is None:
             self.at, self.expired = max(self.at, at), True
 
+    def wait_ends(self):
+        if next_date(self.txn) != self.txn.expires_at:
+            self.date_comes()
+
     def somebody_cancels(self):
         self.tally = self.tally.asked_to_abort("cancelled")
 
@@ -218,8 +241,7 @@ class Life:
         seldom = [self.deposed_sends, self.deposed_sends, self.depose, self.list_of_open_sagas]
         if self.rng.random() < 0.4:
             seldom += [self.date_comes, self.somebody_cancels]
-        elif any(kind is WAIT for kind, _ in self.plan.values()):
-            seldom += [self.date_comes] if self.txn.expires_at != next_date(self.txn) else []
+        often += [self.wait_ends] * 2
         copy = None
         for _ in range(self.rng.randrange(60)):
             self.rng.choice(often + seldom)()
@@ -268,8 +290,15 @@ def lives(count, **how):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("approvals", [False, True])
-def test_a_restore_loses_no_money(approvals):
-    assert lives(1500, approvals=approvals) == {}
+@pytest.mark.parametrize("any_plan", [False, True])
+def test_a_restore_loses_no_money(approvals, any_plan):
+    assert lives(1500, approvals=approvals, any_plan=any_plan) == {}
+
+
+@pytest.mark.slow
+def test_the_test_catches_a_wait_that_is_reported_as_a_step(monkeypatch):
+    monkeypatch.setattr(saga_rules, "_steps_before", lambda _txn, branch: branch.after)
+    assert lives(1500, any_plan=True)["committed, and a step is missing"]
 
 
 @pytest.mark.slow
