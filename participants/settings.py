@@ -13,6 +13,10 @@ class SettingsError(ValueError):
     """A setting is invalid. The message names the setting and says how to correct it."""
 
 
+class DatabaseSettingsError(SettingsError, AssertionError):
+    """A limit of a database participant is invalid. Programs written for 0.2.0 catch this as `AssertionError`."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerSettings:
     """Settings of `participants.server`.

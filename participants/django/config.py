@@ -103,7 +103,7 @@ class ServiceConfig:
             _require_known(name, [each.name for each in fields(kind)], where)
         try:
             return kind(**defaults | given)
-        except (AssertionError, TypeError, ValueError) as error:
+        except (TypeError, ValueError) as error:
             raise ImproperlyConfigured(f"{where}: {error}") from error
 
     def server_settings(self, cluster: ClusterConfig) -> ServerSettings:

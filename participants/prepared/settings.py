@@ -2,8 +2,16 @@
 
 import asyncio
 from dataclasses import dataclass, fields
+from typing import Final
 
+from ..settings import DatabaseSettingsError
 from .connection_queue import Expired
+
+_ORDERED: Final = (
+    ("lock_within_s", "statement_within_s"),
+    ("statement_within_s", "work_within_s"),
+    ("statement_within_s", "prune_every_s"),
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,10 +47,15 @@ class PreparedSettings:
 
     def __post_init__(self) -> None:
         for each in fields(self):
-            assert getattr(self, each.name) > 0, f"{each.name} must be positive"
-        assert self.lock_within_s < self.statement_within_s, "lock_within_s must be below statement_within_s"
-        assert self.statement_within_s < self.work_within_s, "statement_within_s must be below work_within_s"
-        assert self.statement_within_s < self.prune_every_s, "statement_within_s must be below prune_every_s"
+            if not (value := getattr(self, each.name)) > 0:
+                raise DatabaseSettingsError(f"{each.name} must be positive, not {value}")
+        conflicts = [
+            f"{lower} ({getattr(self, lower)}) must be below {higher} ({getattr(self, higher)})"
+            for lower, higher in _ORDERED
+            if not getattr(self, lower) < getattr(self, higher)
+        ]
+        if conflicts:
+            raise DatabaseSettingsError(", and ".join(conflicts))
 
 
 def time_to_work_s(settings: PreparedSettings, expires_s: float) -> float:

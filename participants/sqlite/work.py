@@ -31,6 +31,7 @@ from ..calls.write_recording import note_statement
 from ..events.event import Delay, Key, published
 from ..manager import BranchId
 from ..operations import After, Operations, Refuse, outcome_of, refusal_of, result_of
+from ..settings import DatabaseSettingsError
 from .locks import LockConflict, Locks, Mode, RowLock, WantedLocks
 from .numpy_values import adapt_numpy_values
 from .outbox import PUBLISH
@@ -113,8 +114,12 @@ class SqliteSettings:
     def __post_init__(self) -> None:
         for name in self.__slots__:
             value = getattr(self, name)
-            assert not isinstance(value, (int, float)) or value > 0, f"{name} must be positive"
-        assert self.batch_limit <= self.prepared_limit, "one batch must fit below prepared_limit"
+            if isinstance(value, (int, float)) and not value > 0:
+                raise DatabaseSettingsError(f"{name} must be positive, not {value}")
+        if self.batch_limit > self.prepared_limit:
+            raise DatabaseSettingsError(
+                f"batch_limit ({self.batch_limit}) must not be above prepared_limit ({self.prepared_limit})"
+            )
 
 
 _Statement = tuple[str, Sequence[Value] | Mapping[str, Value]]
