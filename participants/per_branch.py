@@ -79,6 +79,7 @@ from .adapters.file import AdapterFile
 from .adapters.methods import AdapterMethods
 from .adapters.steps import StepRunner
 from .manager import BranchId, Envelope, InDoubt, Known, KnownSteps
+from .manager import Unavailable as Unavailable  # noqa: PLC0414  # re-exported
 from .operations import THREAD_LIMIT, Refuse
 from .records.branch_tables import Records
 from .rules.step import Sagas

@@ -79,14 +79,21 @@ class AdapterAlarms:
 
     def refused_after(self, method: str, key: BranchId, error: BaseException) -> None:
         """Reports a refusal that Outlast accepts, although `error` has left the outcome unknown."""
-        advice = "Let such errors propagate"
-        if method != "find_done":
-            advice += ", or write `raise Refuse(...) from None` if nothing can have changed"
         self._alarm(
             method,
             key,
             f"raised Refuse after {type(error).__name__}, but the service may have done the work, and Outlast may "
-            f"never reverse it. Check the data. {advice}",
+            "never reverse it. Check the data. Let such errors propagate, or write `raise Refuse(...) from None` if "
+            "nothing can have changed",
+        )
+
+    def search_refused(self, key: BranchId) -> None:
+        """Reports a refusal from `find_done` that Outlast accepts, although the search itself may have failed."""
+        self._alarm(
+            "find_done",
+            key,
+            "raised Refuse, which Outlast took to mean that the interrupted call had no effect. Check the data. Return "
+            "None if nothing was found, and raise a different exception if the search fails",
         )
 
     async def verify_refusal(self, key: BranchId, search: Callable[[], Awaitable[Any]]) -> None:

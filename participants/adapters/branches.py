@@ -30,14 +30,14 @@ from .file import PRUNED_PER_MESSAGE, AdapterFile, stored_value
 from .methods import AdapterMethods
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Held:
     """Returned by `prepare`: the work is durable and awaits the decision. `result` is sent with the vote."""
 
     result: Any = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Unchanged:
     """Returned by `prepare`: the branch is read-only, so no commit or abort will follow."""
 

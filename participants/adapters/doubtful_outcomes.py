@@ -4,10 +4,12 @@ A correct program can produce each of them, so none of them fails the call.
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from inspect import getattr_static
 from typing import Final
+
+import msgspec
 
 from ..calls.outcomes import Refuse
 
@@ -71,7 +73,11 @@ def contains_bytes(result: object) -> bool:
     """Whether a result has bytes, which are stored as base64. It must be known to be convertible to JSON."""
     if is_dataclass(result):
         return any(contains_bytes(getattr(result, field.name, None)) for field in fields(result))
-    if isinstance(result, dict):
+    if isinstance(result, msgspec.Struct):
+        return contains_bytes(msgspec.structs.astuple(result))
+    if callable(model_dump := getattr(type(result), "model_dump", None)):  # a Pydantic model
+        return contains_bytes(model_dump(result))
+    if isinstance(result, Mapping):
         return any(map(contains_bytes, result.items()))
     if isinstance(result, list | tuple | set | frozenset):
         return any(map(contains_bytes, result))

@@ -117,7 +117,7 @@ class StepRunner:
                     halt = isinstance(message, Halt)
                     value = await (self._methods.find_settled if halt else self._methods.find)(key, payload)
                     if not proves_work(value) and halt:
-                        raise Refuse(HALTED_REASON)
+                        return _Attempt(refused(key, Refuse(HALTED_REASON)))
                 if proves_work(value):
                     self._methods.alarms.check_found(key, value)
                 else:
@@ -154,9 +154,11 @@ class StepRunner:
             if not can_search and record.kind == "step":
                 return _Attempt(refused(key, refuse), needs_undo=True)
         if record.kind != "retry":  # from here on, Outlast relies on the step having had no effect
-            if cause is not None:
+            if method == "find_done":
+                self._methods.alarms.search_refused(key)
+            elif cause is not None:
                 self._methods.alarms.refused_after(method, key, cause)
-            elif can_search and method == "do":
+            elif can_search:
                 await self._methods.alarms.verify_refusal(
                     key, partial(self._methods.find, key, stored_value(record.payload))
                 )

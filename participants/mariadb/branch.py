@@ -125,7 +125,7 @@ class MariaDbBranch(Publishes):
             if _SHARED.search(sql) and (shared := _SHARED.search(_QUOTED.sub(" ", sql))):
                 clause = " ".join(shared[0].upper().split())
                 raise Refuse(
-                    f"not_allowed: {clause} is released when the branch votes; update the row to keep it locked"
+                    f"not_allowed: {clause} is released when the branch votes; use FOR UPDATE to keep the row locked"
                 )
             self.calls = self.calls or word == "CALL"
             self.leaves = self.leaves or self.calls or "@" in sql or "GET_LOCK" in sql.upper()

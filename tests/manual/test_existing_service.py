@@ -302,6 +302,12 @@ async def test_a_pending_charge_decides_a_pivot_only_when_it_has_settled(strict,
     assert isinstance(await strict.told(Halt), answer)
 
 
+async def test_a_failed_charge_with_status_200_is_refused(strict):
+    strict.service.canned = {"POST /charges": (200, {"id": "ch1", "state": "failed"})}
+    answer = await strict.ask(Do, kind="pivot")
+    assert (type(answer), answer.reason) == (Refused, "declined")
+
+
 async def test_a_long_decimal_reaches_the_service_unrounded(strict):
     assert isinstance(await strict.told(Do, payload=b'{"cents":450,"rate":0.123456789012345678}'), Done)
     assert '"rate":0.123456789012345678' in strict.service.bodies[0]

@@ -26,6 +26,8 @@ class Charging(PerBranchManager):
         if status == 402:
             raise Refuse("declined")  # a definite failure: nothing was charged
         charge = json_value(body)
+        if charge["state"] == "failed":  # some services report a declined card with status 200
+            raise Refuse("declined")
         expect(charge["state"], self.success_states)
         return charge
 

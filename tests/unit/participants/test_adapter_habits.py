@@ -10,6 +10,8 @@ from types import SimpleNamespace
 from urllib.error import HTTPError
 
 import aiohttp
+import msgspec
+import pydantic
 import pytest
 import redis.asyncio
 from redis.backoff import NoBackoff
@@ -20,7 +22,7 @@ from outlast.coordinator.protocol.messages import Acked, Commit, Do, Done, Halt,
 from outlast.participants.adapters import alarms as adapter_alarms
 from outlast.participants.adapters.doubtful_outcomes import lost_response
 from outlast.participants.calls import running
-from outlast.participants.per_branch import Held
+from outlast.participants.per_branch import Held, Unchanged
 from outlast.participants.server import start
 from tests.support import adapters
 from tests.support.adapters import Blind, Searching
@@ -80,8 +82,44 @@ async def test_compensating_an_empty_search_result_raises_an_alarm(opened, clock
     assert ("ALARM" in caplog.text) == alarms
 
 
+@pytest.mark.parametrize("refuses", [True, False])
+@pytest.mark.parametrize("then", [Do, Halt])
+async def test_a_search_that_refuses_raises_an_alarm(opened, clock, caplog, then, refuses):
+    class Refusing(Blind):
+        async def find_done(self, branch, payload):
+            if refuses:
+                raise Refuse("provider_down") from ConnectionRefusedError()
+
+    async with opened(Refusing) as adapter:
+        adapter.faults = [OSError("no response"), Refuse("declined")]
+        await adapter.send(Do, kind="pivot")
+        clock.now_s += adapters.SETTLED_S
+        assert isinstance(await adapter.send(then, **({"kind": "pivot"} if then is Do else {})), Refused)
+    assert ("ALARM: in branch b of shop-1-1, Refusing.find_done raised Refuse" in caplog.text) == refuses
+
+
+@pytest.mark.parametrize("vote", [Held, Unchanged])
+async def test_a_vote_takes_its_result_as_a_positional_argument(opened, vote):
+    class Positional(Blind):
+        async def prepare(self, branch, payload):
+            return vote("ch1")
+
+    async with opened(Positional) as adapter:
+        assert (await adapter.send(Prepare)).result == b'"ch1"'
+
+
+class SeatModel(pydantic.BaseModel):
+    seat: bytes
+
+
+class SeatStruct(msgspec.Struct):
+    seat: bytes
+
+
 @pytest.mark.parametrize("work", [Do, Prepare])
-@pytest.mark.parametrize("result", [b"A12", {"seats": [b"A12"]}, {b"A12": 1}])
+@pytest.mark.parametrize(
+    "result", [b"A12", {"seats": [b"A12"]}, {b"A12": 1}, SeatModel(seat=b"A12"), SeatStruct(b"A12")]
+)
 async def test_bytes_that_a_compensation_would_misread_raise_an_alarm(opened, caplog, work, result):
     async with opened(Returning) as adapter:
         adapter.result = result
