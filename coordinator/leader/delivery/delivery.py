@@ -15,6 +15,8 @@ other response leaves the result *unknown*, and the message is retried after a p
 - If a request times out, its messages are retried one by one, alongside the others, and the batch size is halved.
 - If the response to a whole batch is invalid, the batch size is halved and the retry follows soon, until the offending
   message is isolated. That message is then always sent alone.
+- If the connection of a probe breaks, its message may be crashing the participant's handler. That message is isolated
+  too, and joins the stragglers, so that the next probe tries other messages.
 
 A message replaces any older message for the same branch. Work that was never sent can be taken back (`take_back`): the
 participant does not know the branch, and needs no abort. A saga step can also be taken back if no attempt ever got a
@@ -38,7 +40,7 @@ from typing import Final
 from outlast.cluster.replication.clock import Clock
 
 from ...config import Limits, Timing
-from ...connections import Connections, NotAnswered, NotConnected, PostFailed
+from ...connections import Connections, Disconnected, NotAnswered, NotConnected, PostFailed
 from ...ledger.verdicts import Participant
 from ...protocol.causes import cause_of
 from ...protocol.messages import (
@@ -292,6 +294,8 @@ class Delivery:
         """Start as many workers as there is work for; only one, until it is known whether the participant is back."""
         if channel.failures and queue.phase is not Phase.END and channel.queues[Phase.END].busy:
             return  # the decisions, which release locks, find out whether the participant is back
+        if channel.failures and queue.phase is Phase.STRAGGLER and channel.queues[Phase.WORK].busy:
+            return  # a straggler may be the cause of the failures, so other messages make better probes
         most = 1 if channel.failures else workers_of(channel, queue.phase)
         while len(queue.waiting) > queue.starting * channel.most and not channel.resting and queue.workers < most:
             queue.workers += 1
@@ -316,14 +320,17 @@ class Delivery:
         queue.starting -= 1
         try:
             while batch := channel.next_batch(queue, self._clock.monotonic_s()):
-                answered = channel.answered
+                answered, is_probe = channel.answered, channel.failures > 0
                 try:
                     answers = await self._requests.ask(channel.participant, batch)
                 except PostFailed as error:
                     if isinstance(error, NotAnswered):
                         self._late(channel, batch, str(error), is_down=channel.answered == answered)
                         continue
-                    if isinstance(error, Garbled) and batch[0].breaks_batches:
+                    if isinstance(error, Disconnected) and is_probe:
+                        self._broke_probe(channel, queue, batch, str(error))
+                        return
+                    if isinstance(error, Garbled | Disconnected) and batch[0].breaks_batches:
                         self._broke_batch(channel, queue, batch[0], str(error))  # the others may be fine
                         continue
                     is_halved = isinstance(error, Garbled) and self._halve(channel, queue, batch, str(error))
@@ -334,7 +341,8 @@ class Delivery:
                     return
                 except Exception as error:
                     # A bug here must not lose messages, or the participant would silently never get them.
-                    self._failed(channel, queue, batch, f"unhandled exception on the coordinator: {error!r:.200}")
+                    retry = self._broke_probe if is_probe else self._failed
+                    retry(channel, queue, batch, f"unhandled exception on the coordinator: {error!r:.200}")
                     raise
                 self._up(channel, answers)
                 if channel.for_steps and self._room is not None and len(batch) > FEW:
@@ -470,10 +478,23 @@ class Delivery:
         return False
 
     def _broke_batch(self, channel: Channel, queue: Queue, queued: QueuedMessage, trouble: str) -> None:
-        """Handle an invalid response to a batch that contained only this message."""
+        """Handle an invalid or missing response to a request that contained only this message."""
         if channel.messages.get(queued.key) is queued:
             queued.breaks_batches, queued.trouble = True, trouble
             self._tried_in_vain(channel, queue, queued)
+
+    def _broke_probe(self, channel: Channel, queue: Queue, batch: list[QueuedMessage], trouble: str) -> None:
+        """Keep a failed probe's messages from blocking the others.
+
+        The channel stays down, because a TCP proxy in front of a stopped participant breaks connections too.
+        """
+        if len(batch) > 1:
+            channel.most = len(batch) // 2
+            self._failed(channel, queue, batch, trouble, is_halved=True)
+            return
+        batch[0].breaks_batches, stragglers = True, channel.queues[Phase.STRAGGLER]
+        stragglers.waiting |= channel.unanswered(batch, trouble)
+        self._failed(channel, stragglers, [], trouble)
 
     def _failed(
         self,

@@ -1,0 +1,31 @@
+"""A message that breaks its connection every time does not block the participant's other transactions."""
+
+import pytest
+
+from tests.support.participants import honest
+from tests.support.waiting import eventually
+
+
+@pytest.mark.parametrize("batch", [False, True])
+@pytest.mark.parametrize(("protocol", "call"), [("2pc", "prepare"), ("2pc", "commit"), ("saga", "do")])
+async def test_other_transactions_overtake_messages_that_crash_the_handler(node, scripted, protocol, call, batch):
+    def crashes(heard):
+        return any((item.get("call", heard.call), item.get("branch")) == (call, "bad") for item in heard.items)
+
+    async def submit(name):
+        branches = [{"participant": "shop", "branch": name}]
+        body = {"protocol": protocol, "branches": branches, "wait": "none", "timeout_s": 300}
+        return (await node.call("POST", "/v1/transactions", body)).json["gid"]
+
+    def is_committed(gid):
+        return node.node.ledger.get(gid).state == "committed"
+
+    scripted.rule = lambda heard: None if crashes(heard) else honest(heard)
+    await node.register("shop", scripted.url, batch=batch)
+    stuck = [await submit("bad") for _ in range(3)]
+    await eventually(lambda: any(map(crashes, scripted.heard)))
+    other = await submit("good")
+    await eventually(lambda: is_committed(other))
+    assert not any(map(is_committed, stuck))
+    scripted.rule = honest
+    await eventually(lambda: all(map(is_committed, stuck)))
