@@ -23,7 +23,7 @@ class Routing:
         self._named: dict[re.Pattern[str], _Methods] = {}
         for route in routes:
             if "{" in route.path:
-                pattern = re.compile(_NAME.sub(r"(?P<\1>[^{}/]+)", re.escape(route.path)))
+                pattern = re.compile(_NAME.sub(r"(?P<\1>[^/]+)", re.escape(route.path)))
                 methods = self._named.setdefault(pattern, {})
             else:
                 methods = self._plain.setdefault(route.path, {})

@@ -29,5 +29,7 @@ class BatchCall(NamedTuple):
 
 
 def _require_finished(call: Call, value: object) -> None:
+    if isinstance(value, Refuse):  # `return` instead of `raise` must not count as a handled event
+        raise value
     if isinstance(value, Started):
         raise Refuse(f"not_allowed: {call.name} returned Started() in a batch: register it without batch=True")

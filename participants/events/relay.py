@@ -23,6 +23,7 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from http import HTTPStatus
 from itertools import chain
 from math import inf
 from typing import Any, Final, NamedTuple, TypeVar
@@ -48,7 +49,7 @@ _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
 UNDER_WAY_LIMIT: Final = 128
-"""The maximum number of events in flight to one subscriber. Other keys wait only when this many keys are failing."""
+"""The maximum number of events in flight to one subscriber. Other keys are blocked only if this many are failing."""
 
 BATCHED_UNDER_WAY_LIMIT: Final = 512
 """The same limit for a subscriber that accepts batches."""
@@ -227,12 +228,15 @@ class Relay:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def _warn(self, which: str, why: str) -> None:
+    def _warn(self, which: str, why: str, *, alarm: bool = False) -> None:
         """Logs why events are delayed, at most once per `_WARN_AGAIN_S`."""
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._warn_at_s[which]:
             self._warn_at_s[which] = now_s + _WARN_AGAIN_S
-            _log.warning("events%s are delayed: %s", which, why)
+            if alarm:
+                _log.error("ALARM: events%s are blocked: %s", which, why)
+            else:
+                _log.warning("events%s are delayed: %s", which, why)
 
     # --------------------------------------------------------------------------------------------- polling
 
@@ -404,6 +408,9 @@ class Relay:
 
     async def _begin(self, listener: str, way: _Subscriber) -> None:
         """Starts the first event of each key that has none in flight."""
+        if way.after == 0:
+            # The scan below finds these keys too. If they always kept their places, busy keys would starve the others.
+            way.freed.clear()
         if freed := set(way.freed):
             self._begin_all(listener, way, await self._outbox.next_of(listener, freed))
             way.freed -= freed
@@ -514,7 +521,14 @@ class Relay:
             else:
                 _log.info("the delivery of event %s was started by another participant of this database", event.id)
         except (Unavailable, ClientError) as error:
-            self._warn(f" for {listener}", f"{event.topic} about {event.key}, {event.id}: {error}")
+            why = f"{event.topic} about {event.key}, {event.id}: {error}"
+            if isinstance(error, ClientError) and error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+                # The event has no saga, so the cluster cannot report it as stuck.
+                self._warn(
+                    f" for {listener} that exceed a size limit", f"{why}. Raise that limit on the nodes", alarm=True
+                )
+            else:
+                self._warn(f" for {listener}", why)
             await asyncio.sleep(_AGAIN_S)
             self._release(listener, event.id)
 

@@ -23,7 +23,7 @@ from ..prepared.branch_rows import KeyTaken
 from ..prepared.connection import Dialect
 from ..prepared.connection_queue import Busy, Rank
 from ..prepared.lock_watch import AtWork, LockWatch, Wait
-from ..prepared.outbox import publication
+from ..prepared.outbox import publications
 from ..prepared.settings import time_to_work_s
 from .branch import MariaDbBranch
 from .checks import Fitness
@@ -203,7 +203,8 @@ class Runner:
                 raise Refuse("connection_lost", retryable=True)
             if branch.events:
                 # Events are inserted last, while the branch holds its locks, so that they are numbered in commit order.
-                await session.script(publication(self._dialect, branch.events))
+                for insert in publications(self._dialect, branch.events):
+                    await session.script(insert)
             return result
         except Refuse:
             raise

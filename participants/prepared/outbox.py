@@ -18,7 +18,7 @@ arrives. `_unindexed` and `SqlOutbox._sized` keep it from relying on either.
 import time
 import uuid
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from ..events.event import Published
@@ -43,6 +43,9 @@ _NOBODY: Final = ("",)
 
 _RENUMBERED: Final = 2**62
 """The lowest number of a renumbered copy. No counter gets this far."""
+
+_STATEMENT_CHARACTERS: Final = 250_000
+"""The amount of event text after which `publications` starts a new statement. Encoding makes the text larger."""
 
 
 class _Copy(NamedTuple):
@@ -69,6 +72,16 @@ def publication(dialect: Dialect, events: Sequence[Published]) -> str:
     into = f"{dialect.schema}outlast_outbox(topic, {dialect.key}, data, due)"
     insert = f"INSERT INTO {into} VALUES {', '.join(rows)}"
     return dialect.in_utc(insert) if any(event.after_s for event in events) else insert
+
+
+def publications(dialect: Dialect, events: Sequence[Published]) -> Iterator[str]:
+    """Like `publication`, in statements that stay well below MariaDB's default `max_allowed_packet`."""
+    start = size = 0
+    for end, event in enumerate(events, 1):
+        size += len(event.topic) + len(event.key) + len(event.data)
+        if size >= _STATEMENT_CHARACTERS or end == len(events):
+            yield publication(dialect, events[start:end])
+            start, size = end, 0
 
 
 class SqlOutbox:

@@ -151,7 +151,7 @@ def test_an_instance_that_does_not_know_batches_gets_the_events_one_by_one(shop,
     assert len(set(shop.packed("abc"))) == 3
 
 
-def test_a_batch_whose_subscriber_does_not_answer_is_given_up_as_a_whole(shop, monkeypatch):
+def stuck_batch(shop, monkeypatch):
     async def handle(batch):
         # The batch's deadline passes only now that it has been sent. An unsent batch would be split instead.
         shop.driver.expired([message.gid for message, _ in batch if type(message) is Do])
@@ -160,7 +160,22 @@ def test_a_batch_whose_subscriber_does_not_answer_is_given_up_as_a_whole(shop, m
     monkeypatch.setattr(relay, "_ASK_AGAIN_S", 600.0)
     monkeypatch.setattr(shop.manager, "handle", handle)
     shop.place("abc")
-    gid = shop.stuck()["gid"]
+    return shop.stuck()["gid"]
+
+
+def test_a_batch_that_is_split_during_the_prompt_is_not_reported_as_handled(shop, monkeypatch):
+    def confirm_late(*_):
+        monkeypatch.setattr(shop.manager, "handle", working)
+        assert shop.client.get(gid, wait="ended", patience_s=120).aborted
+
+    working = shop.manager.handle
+    gid = stuck_batch(shop, monkeypatch)
+    monkeypatch.setattr("outlast.cluster.commands.tx.give_up.objection", confirm_late)
+    assert "1 split into single events" in shop.run("tx", "give-up", "--topic", "placed", status=1)
+
+
+def test_a_batch_whose_subscriber_does_not_answer_is_given_up_as_a_whole(shop, monkeypatch):
+    gid = stuck_batch(shop, monkeypatch)
     assert [event["gid"] for event in shop.json("flow", "b")["events"]] == [gid]
     assert f"is in the batch {gid}" in shop.run("tx", "give-up", "--key", "b", "--yes", status=1)
     assert ", in a batch of 3" in shop.run("flow", "b")
@@ -198,6 +213,14 @@ async def _coroutine(branch, key: EventKey) -> None:
 def _plain(branch, key: EventKey) -> None:
     branch.execute(f"{PAY}$1", key)
     _passed_on(branch, key)
+
+
+@bank.on("returning", batch=True)
+def _returning(branch, key: EventKey):
+    try:
+        return _plain(branch, key)
+    except Refuse as refusal:
+        return refusal
 
 
 @bank.on("session", batch=True)

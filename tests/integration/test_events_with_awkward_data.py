@@ -46,3 +46,10 @@ async def test_an_undeliverable_event_raises_an_alarm_and_delays_no_other_key(sh
     await eventually(flow_names_the_reason, "the flow shows why the event fails")
     assert any("ALARM" in line and reason in line for line in caplog.messages)
     assert shop.listener.told == [("8", 0)]
+
+
+async def test_the_flow_of_a_key_with_braces_is_found(shop, tmp_path):
+    insert(tmp_path, "{7}", 0, "null")
+    await shop.arrives(("{7}", 0))
+    flow = (await shop.node.call("GET", "/v1/flows/%7B7%7D")).json
+    assert (flow["key"], len(flow["events"])) == ("{7}", 1)

@@ -18,7 +18,12 @@ from .bulk import EACH_WITHIN_S, FAILURES, apply_to_all, objection, some
 from .listing import pages, require_registered, require_subscribed
 from .output import a_key, event_keys_of, path_to
 
-_RESULTS: Final = {"given_up": ("given up", OK), "handled": ("handled in the meantime", OK), **FAILURES}
+_RESULTS: Final = {
+    "given_up": ("given up", OK),
+    "handled": ("handled in the meantime", OK),
+    "split": ("split into single events and not given up (run this command again once they are stuck)", FAILED),
+    **FAILURES,
+}
 
 _MORE_MAY_WAIT: Final = (
     "more matching events may be queued behind these in the publisher's outbox. They were not given up, and are "
@@ -127,7 +132,9 @@ async def _give_up_all(events: Mapping[str, dict[str, Any]], arguments: argparse
             body["whole_batch"] = True
         answer = await caller.anywhere("POST", path_to(gid, "/resolve"), body=body, within_s=EACH_WITHIN_S)
         if answer.code == "nothing_owed":
-            return "handled"
+            # Only a batch can abort. Its events are then delivered one by one.
+            now = transaction(await caller.anywhere("GET", path_to(gid), within_s=EACH_WITHIN_S))
+            return "split" if now["decision"] == "abort" else "handled"
         transaction(answer)
         transaction(await caller.anywhere("POST", path_to(gid, "/acknowledge"), within_s=EACH_WITHIN_S))
         return "given_up"

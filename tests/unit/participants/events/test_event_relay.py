@@ -4,12 +4,14 @@ import asyncio
 import re
 import time
 from collections.abc import Sequence
+from functools import partial
 from itertools import chain
 from typing import Any
 
 import pytest
 
 from outlast.coordinator.client import Client
+from outlast.coordinator.config import Limits, NodeConfig
 from outlast.participants.events.conflicts import BLOCKED_S
 from outlast.participants.events.outbox import Waiting
 from outlast.participants.events.relay import DELIVERED, UNHEARD_S
@@ -175,6 +177,38 @@ def test_a_new_listener_gets_the_events_of_a_key_in_order() -> None:
             outbox.publish(topic, key="7")
         await world.delivered(2, 3)
         assert [*world.stock.told.values()] == [2, 3]
+
+    play(main)
+
+
+def test_busy_keys_do_not_starve_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outlast.participants.events.relay.UNDER_WAY_LIMIT", 2)
+
+    async def main(world: World) -> None:
+        await world.services("one")
+        await world.register("one", "stock", "placed")
+        numbers = [world.orders.outbox.publish(key=key) for key in "abc" + "ab" * 200]
+        await eventually(lambda: numbers[2] in world.stock.told.values(), within_s=120)
+        assert len(world.stock.told) < len(numbers) / 2
+
+    play(main)
+
+
+def test_an_event_above_the_nodes_size_limit_raises_an_alarm(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(
+        "tests.support.virtual_events.NodeConfig", partial(NodeConfig, limits=Limits(max_payload_bytes=8))
+    )
+
+    async def main(world: World) -> None:
+        await world.services("one")
+        await world.register("one", "stock", "placed")
+        world.orders.outbox.publish()
+        await asyncio.sleep(10)
+        assert (
+            said(caplog, "ALARM: events for stock that exceed a size limit") == said(caplog, "max_payload_bytes") == 1
+        )
 
     play(main)
 
