@@ -15,7 +15,8 @@ without downtime, and every node can be rolled back until the level rises.
     level 8   `RETRIED_ERRORS`, `HISTORY`
     level 9   `MEMBERS`
     level 10  `MISSING_RECORDS`, `ALL_CLIENT_KEYS`, `OPERATION_LISTS`, `NAMED_PARTICIPANTS`, `COVERED_KEYS`,
-              `REBASED_WAITS`, `SINGLE_NODE_SNAPSHOTS`, `KEYS_WITHOUT_OUTCOME`, `HAZARDS`, `LOST_RESULTS`
+              `REBASED_WAITS`, `SINGLE_NODE_SNAPSHOTS`, `KEYS_WITHOUT_OUTCOME`, `HAZARDS`, `LOST_RESULTS`,
+              `DROPPED_SAGAS`, `LATE_CANCELLATIONS`
 
 Each node announces its level at the start of every peer connection. Software that predates levels announces nothing,
 and is treated as level 1. When the leader is connected to every voter and all of them understand a level above the
@@ -125,6 +126,12 @@ HAZARDS: Final = 10
 
 LOST_RESULTS: Final = 10
 """From this level on, a restore marks the results of saga steps that it cannot recover, instead of using null."""
+
+DROPPED_SAGAS: Final = 10
+"""From this level on, a saga whose outcome a restore cannot find is never presumed aborted."""
+
+LATE_CANCELLATIONS: Final = 10
+"""From this level on, a second `Closing` records that someone has cancelled a saga that had already timed out."""
 
 SINGLE_NODE_SNAPSHOTS: Final = 10
 """A single node compacts its log only if it may use this level, because older versions cannot read a trimmed log."""

@@ -219,7 +219,7 @@ class LedgerState:
             return Knowledge.COMMITTED if txn.decision is Decision.COMMIT else Knowledge.ABORTED
         if self.lost is not None and gid.number in self.lost:
             return Knowledge.LOST
-        if gid.number <= self.floor:
+        if gid.number <= self.floor or gid.number in self.restored.dropped:
             return Knowledge.FORGOTTEN
         if gid.epoch < self.epoch or gid.number < self._newest():
             return Knowledge.ABORTED

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from outlast.cluster.replication.log import NeedsNewer
 
-from ..levels import KEYS_WITHOUT_OUTCOME, LOST_RESULTS, REBASED_WAITS
+from ..levels import DROPPED_SAGAS, KEYS_WITHOUT_OUTCOME, LOST_RESULTS, REBASED_WAITS
 from ..protocol.entries import (
     BranchVote,
     CopyInstalled,
@@ -56,14 +56,16 @@ class Restored:
 
     epoch_base: a ledger's epoch is the Raft term plus this; only a restore changes it.
     lost: the range of gids whose outcome is unknown since the restore.
+    dropped: the gid numbers of sagas below that range that left the ledger without a known outcome.
     staged: the backup of a restore that is in progress.
     """
 
-    __slots__ = ("epoch_base", "lost", "staged")
+    __slots__ = ("dropped", "epoch_base", "lost", "staged")
 
     def __init__(self) -> None:
         self.epoch_base = 0
         self.lost: LostRange | None = None
+        self.dropped: set[int] = set()
         self.staged: Staged | None = None
 
     def apply(self, ledger: "Ledger", header: Header, entry: RestoreEntry) -> Applied:
@@ -122,7 +124,7 @@ class Restored:
                 entry=entry, verdict=Verdict.MALFORMED, detail="the epoch base is not above the backup's epoch"
             )
         self.lost = LostRange(low=_first_lost(copy), high=last_of(entry.epoch_base), since=header.at)
-        self.epoch_base = entry.epoch_base
+        self.epoch_base, self.dropped = entry.epoch_base, copy.restored.dropped
         ledger.become(copy, epoch=entry.epoch_base, at=header.at)
         return Applied(entry=entry, verdict=Verdict.APPLIED)
 
@@ -163,6 +165,7 @@ class Restored:
         if not entry.closed or is_open:
             return Applied(entry=entry, verdict=Verdict.UNCHANGED)
         self.lost, ledger.floor = None, max(ledger.floor, lost.high)
+        self.dropped = set()  # they are below the floor now
         return Applied(entry=entry, verdict=Verdict.APPLIED)
 
     # -------------------------------------------------------------------------------------------- snapshots
@@ -171,7 +174,8 @@ class Restored:
         """The snapshot section for a finished restore; empty if there was none."""
         if not self.epoch_base and self.lost is None:
             return {}
-        return {"restored": [self.epoch_base, None if self.lost is None else self.lost.to_plain()]}
+        dropped = {"dropped": sorted(self.dropped)} if self.dropped else {}
+        return {"restored": [self.epoch_base, None if self.lost is None else self.lost.to_plain()], **dropped}
 
     def freeze(self) -> tuple[dict[str, Any], Callable[[], Iterator[bytes]]]:
         """The snapshot section for a restore in progress, and a function that encodes the staged pieces later."""
@@ -190,6 +194,10 @@ class Restored:
         if name == "restored":
             self.epoch_base, lost = value
             self.lost = None if lost is None else LostRange.of(lost)
+        elif name == "dropped":
+            if not all(type(number) is int for number in value):
+                raise Malformed("the number of a dropped saga is not an integer")
+            self.dropped = set(value)
         elif name == "staged":
             restore, count, digest = value
             self.staged = Staged(restore, beside(), count, digest)
@@ -202,7 +210,7 @@ class Restored:
     def fork(self) -> "Restored":
         """An independent copy."""
         copy = Restored()
-        copy.epoch_base, copy.lost = self.epoch_base, self.lost
+        copy.epoch_base, copy.lost, copy.dropped = self.epoch_base, self.lost, set(self.dropped)
         if self.staged is not None:
             copy.staged = replace(self.staged, ledger=self.staged.ledger.fork())
         return copy
@@ -223,6 +231,8 @@ def _first_lost(copy: "Ledger") -> int:
 def _drop_without_outcome(ledger: "Ledger", header: Header, number: int, txn: Transaction) -> None:
     """Remove a transaction that ended after the backup. Its key stays taken, because it may have committed."""
     ledger.drop(number)
+    if ledger.level >= DROPPED_SAGAS and ledger.lost is not None and number not in ledger.lost:
+        ledger.restored.dropped.add(number)  # otherwise it would be presumed aborted until the range closes
     # An event that is still in its outbox must be delivered, even at the risk of a duplicate.
     is_delivery = any(branch.name == DELIVERED for branch in txn.branches)
     if ledger.level >= KEYS_WITHOUT_OUTCOME and not is_delivery and (key := given(txn.key)) is not None:

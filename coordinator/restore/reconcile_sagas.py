@@ -223,7 +223,7 @@ def _done(steps: Collection[RecordedStep]) -> set[str]:
     reached = {step.kind for step in begun}
     passed = (_STEP, _PIVOT) if _RETRY in reached else (_STEP,) if _PIVOT in reached else ()
     done = {step.name for step in begun if step.state == "done" or step.kind in passed}
-    return done | _before(steps, [step.name for step in begun])
+    return done | _before(steps, [step.name for step in steps if step.state in _TO_UNDO])
 
 
 def _decision_unseen(steps: Collection[RecordedStep]) -> tuple[Decision, str]:

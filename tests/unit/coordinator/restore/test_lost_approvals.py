@@ -10,6 +10,7 @@ import pytest
 from outlast import Operations, Started
 from outlast.coordinator.ledger.found_sagas import found_saga
 from outlast.coordinator.protocol.invariants import check
+from outlast.coordinator.protocol.registry import owed_branches
 from outlast.coordinator.protocol.transaction import Decision, StepKind, VoteKind
 from outlast.coordinator.restore.reconcile import ParticipantRecords, RecordedStep
 from outlast.coordinator.restore.reconcile_sagas import decide_unseen_saga
@@ -183,3 +184,7 @@ def test_the_abort_of_a_rebuilt_saga_is_a_hazard_if_a_lost_approval_may_have_com
     )
     entry = decide_unseen_saga("m-1-1", {"a": ParticipantRecords(steps=steps)}, set())
     assert (entry.decision, entry.hazard) == (Decision.ABORT, hazard)
+
+
+def test_a_refused_step_that_follows_an_approval_is_still_cleaned_up():
+    assert owed_branches(rebuilt(("done", "started", "refusing"))) == {"book"}

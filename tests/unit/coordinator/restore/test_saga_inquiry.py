@@ -23,7 +23,7 @@ from outlast.participants.manager import Envelope
 from outlast.participants.operations import Operations
 from outlast.participants.rules.step import Sagas
 from outlast.participants.sqlite import SqliteBranch, SqliteManager
-from tests.support.nodes import configs
+from tests.support.nodes import configs, free_ports
 from tests.support.participants import honest, http
 from tests.support.waiting import eventually
 from tests.unit.coordinator.restore.life import Life
@@ -297,8 +297,15 @@ async def test_a_saga_that_ended_without_a_trace_leaves_the_ledger(shops, capsys
         with sqlite3.connect(shops.folder / "a.db") as database:
             database.execute("DELETE FROM outlast_step")
         database.close()
+        await life.node.register("unrelated", f"http://127.0.0.1:{free_ports(1)[0]}")  # keeps the reconciliation open
         await life.restore()
         await life.register()
+        ledger, reloaded = life.node.node.ledger, Ledger("test")
+        await eventually(lambda: ledger.get(gid) is None)
+        assert (await life.outcome(gid), ledger.lost is not None) == ("forgotten", True)
+        reloaded.restore(ledger.snapshot()())()
+        assert reloaded.knowledge(gid) is ledger.knowledge(gid)
+        await life.node.register("unrelated", life.servers[1].url)
         assert (await life.closed())["settled"]["forgotten"] == 1
         assert await life.outcome(gid) == "forgotten"
         retry = await life.node.submit("a", protocol="saga", key="order")
