@@ -6,11 +6,12 @@ refusal states the current state, that nothing was done, and what the caller can
 
 from ..errors import Conflict, Gone, NotFound, NotKnownYet, Unprocessable
 from ..ledger.compressed_results import result_of
-from ..protocol.messages import Started
+from ..protocol.messages import Done, Started
 from ..protocol.registry import owed_branches
 from ..protocol.transaction import Branch, Decision, StepKind, Tally, Transaction, VoteKind
+from ..reading.json_text import json_value
 from ..reading.names import fault_of
-from ..reading.references import Misread, filled
+from ..reading.references import Misread, Oversized, filled, references
 
 
 def is_enlisted(txn: Transaction, name: str, participant: str) -> bool:
@@ -123,7 +124,9 @@ def is_refused(txn: Transaction, name: str) -> bool:
     return False
 
 
-def why_not_enough(txn: Transaction, name: str, result: bytes | None, most: int, *, late: bool = False) -> str | None:
+def why_not_enough(
+    txn: Transaction, tally: Tally, name: str, result: bytes | None, most: int, *, late: bool = False
+) -> str | None:
     """Why a later step could not be sent if `name` returned `result`: a missing reference, or an oversized payload.
 
     Returns None if the result is sufficient.
@@ -134,10 +137,25 @@ def why_not_enough(txn: Transaction, name: str, result: bytes | None, most: int,
     for branch in txn.branches:
         if branch.payload is not None and branch.vote is None and (branch.kind is StepKind.RETRY or not late):
             try:
-                filled(branch.payload, lambda _: result, most, only=name)
+                uses_result = filled(branch.payload, lambda _: result, most, only={name}) is not branch.payload
             except Misread as error:
                 return f"{branch.name} cannot be sent with this result: {error}"
+            if uses_result and txn.decision is None and branch.kind is StepKind.RETRY:
+                known = _known_results(txn, tally, branch.payload) | {name: result}
+                try:
+                    filled(branch.payload, known.get, most, only=known)
+                except Misread as error:
+                    if isinstance(error, Oversized):  # a value that another result lacks is not this step's fault
+                        return f"{branch.name} cannot be sent with this result and the earlier ones: {error}"
     return None
+
+
+def _known_results(txn: Transaction, tally: Tally, payload: bytes) -> dict[str, bytes | None]:
+    """The results that a payload refers to and that have arrived, whether or not they are logged yet."""
+    used = {reference.step for reference in references(json_value(payload))}
+    heard = {name: answer.result for name in used if type(answer := tally.steps.get(name)) is Done}
+    logged = [branch for branch in txn.branches if branch.name in used and branch.vote is VoteKind.DONE]
+    return heard | {branch.name: result_of(branch) for branch in logged}
 
 
 def _refuse_to_complete(txn: Transaction, branch: Branch) -> None:

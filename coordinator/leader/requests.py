@@ -30,6 +30,7 @@ from ..levels import (
     ANY_ORDER,
     COVERED_KEYS,
     ENTRY_LEVELS,
+    LATE_CANCELLATIONS,
     NAMED_PARTICIPANTS,
     OLDEST,
     OPERATION_LISTS,
@@ -44,6 +45,7 @@ from ..protocol.entries import (
     Begun,
     BranchPlan,
     BranchVote,
+    Closing,
     Decided,
     Enlisted,
     Opened,
@@ -56,7 +58,7 @@ from ..protocol.entries import (
 )
 from ..protocol.messages import Done, Gid, Refused
 from ..protocol.record import Record, replace
-from ..protocol.registry import SAGA
+from ..protocol.registry import SAGA, may_abort_as_retryable
 from ..protocol.transaction import NOTHING_HEARD, Decision, StepKind, Transaction, VoteKind
 from ..reading.names import alike
 from ..serving.large_work import aside
@@ -400,10 +402,19 @@ class Requests:
         txn = self._to_advance(gid)
         if txn.decision is None:
             self._driver.ask_to_abort(gid, reason)
+            await self._log_cancellation(txn, reason)
             txn = await self._waiters.decided(gid, timeout_s) or txn
+            await self._log_cancellation(txn, reason)  # a timeout may have been on its way into the log
         if txn.decision is None and txn.closing is None:
             raise NotKnownYet(f"the abort of {gid} was requested, but is not decided yet; check again")
         return txn
+
+    async def _log_cancellation(self, txn: Transaction, reason: str) -> None:
+        """Tell later leaders that a saga that timed out was also cancelled, so that its submitter does not retry it."""
+        if may_abort_as_retryable(txn) and self._ledger.level >= LATE_CANCELLATIONS:
+            applied = await self._group_commit.propose(Closing(gid=txn.gid, reason=reason), 100 + len(reason))
+            if applied.txn is None:
+                raise NotLeader(f"the cancellation of {txn.gid} was not logged: {applied.verdict.value}")
 
     async def resolve(
         self, gid: str, name: str, outcome: Decision, note: str | None, *, whole_batch: bool = False
@@ -481,7 +492,8 @@ class Requests:
             most = getattr(self._limits, limit)
             if size and held + size > most:
                 raise TooLarge(f"the result has {size} bytes; at most {most - held} ({limit}); nothing was done")
-        if (why := why_not_enough(txn, name, result, self._limits.max_payload_bytes)) is not None:
+        tally = self._driver.tally(txn.gid)
+        if (why := why_not_enough(txn, tally, name, result, self._limits.max_payload_bytes)) is not None:
             raise Unprocessable(f"{why}; nothing was done", code="no_result")
 
     async def acknowledge(self, gid: str) -> Transaction:

@@ -133,7 +133,9 @@ class Sagas:
         txn = running.txn
         if txn.decision is None and _branch(txn, answer.branch).kind is StepKind.STEP:
             # Check the retry steps now: after the decision, nothing can be refused or compensated any more.
-            why = why_not_enough(txn, answer.branch, answer.result, self._limits.max_payload_bytes, late=True)
+            why = why_not_enough(
+                txn, running.tally, answer.branch, answer.result, self._limits.max_payload_bytes, late=True
+            )
             if why is not None:
                 return replace(answer, fault=f"no_result: {why}")
         return answer

@@ -6,7 +6,7 @@ from typing import Final
 from .base import CommitProtocol
 from .effects import Send
 from .entries import Begun, BranchPlan, Decided, Header
-from .saga import Saga, deciding
+from .saga import Saga, deciding, is_timing_out
 from .transaction import Branch, Transaction
 from .two_phase import TwoPhaseCommit
 
@@ -33,6 +33,11 @@ def decided_unseen(decided: Decided, branches: tuple[BranchPlan, ...], header: H
     txn = protocol.evolve(protocol.evolve(None, begun, header), decided, header)
     assert txn is not None, "evolve has applied Begun"
     return txn
+
+
+def may_abort_as_retryable(txn: Transaction) -> bool:
+    """Whether the log already has a reason to abort this undecided transaction, and that reason invites a retry."""
+    return txn.protocol == SAGA and is_timing_out(txn)
 
 
 def owed_branches(txn: Transaction) -> frozenset[str]:

@@ -111,7 +111,7 @@ class Saga:
         if txn.closing is not None:
             if not refusals and (pivot is None or pivot.resolved is None):
                 return None  # the pivot's participant is already being asked
-            reason, retryable = txn.closing, txn.closing.startswith(_TIMEOUT)
+            reason, retryable = txn.closing, is_timing_out(txn)
             if retryable and refusals and refusals[0].started:
                 # A person has refused after the deadline. Reporting a timeout would make the submitter ask again.
                 reason, retryable = f"{refusals[0].branch} refused: {refusals[0].reason}", False
@@ -172,6 +172,8 @@ class Saga:
                 running = _running(txn)
                 asked = any(branch.kind is _PIVOT and branch.name in running for branch in txn.branches)
                 return replace(txn, closing=entry.reason) if asked else txn
+            case Closing() if is_timing_out(txn) and not entry.reason.startswith(_TIMEOUT):
+                return replace(txn, closing=entry.reason)
             case ContradictionSeen() if entry.of_step and txn.decision is _ABORT:
                 is_owed = any(branch.name == entry.branch for branch in _to_undo(txn))
                 return txn.with_branch(entry.branch, contradiction=entry.state) if is_owed else txn
@@ -229,6 +231,11 @@ def deciding(txn: Transaction) -> Sequence[Branch]:
         late |= found
         late_or_pivot |= found
     return [branch for branch in txn.branches if branch.name not in late]
+
+
+def is_timing_out(txn: Transaction) -> bool:
+    """Whether the saga has timed out, and will be aborted as retryable unless its pivot is done."""
+    return txn.closing is not None and txn.closing.startswith(_TIMEOUT)
 
 
 def next_date(txn: Transaction) -> int | None:

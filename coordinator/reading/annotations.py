@@ -106,6 +106,26 @@ def fields_in(hint: Any) -> Mapping[str, Field] | None:
     return fields_of(kind) if isinstance(kind, type) else None
 
 
+def hint_of_part(hint: Any, key: str | int) -> Any:
+    """The annotation of the field or item that has this name or index in JSON, or `Any` if it is unknown."""
+    if (fields := fields_in(hint)) is not None:
+        return next((field.hint for field in fields.values() if field.key == key), Any)
+    kind, parts = class_of(hint), typing.get_args(hint)
+    if not parts or not isinstance(kind, type):
+        return Any
+    if kind is tuple and parts[-1] is not ...:
+        return dict[str | int, Any](enumerate(parts)).get(key, Any)
+    return parts[-1 if isinstance(key, str) or issubclass(kind, Mapping) else 0]
+
+
+def omits_default(hint: Any, name: str) -> bool:
+    """Whether a field is missing from the JSON whenever it has its default value."""
+    kind = class_of(hint)
+    if not (issubclass(kind, msgspec.Struct) and kind.__struct_config__.omit_defaults):
+        return False
+    return any(field.name == name and not field.required for field in msgspec.structs.fields(kind))
+
+
 def _hints(kind: type) -> Mapping[str, Any]:
     try:
         return typing.get_type_hints(kind, include_extras=True)

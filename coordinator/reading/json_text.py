@@ -211,8 +211,14 @@ def _in_one_form(value: object) -> msgspec.Raw:
     return msgspec.Raw(text.rstrip(b"0") if b"e" not in text and b"E" not in text else text)
 
 
+def _in_one_valid_form(value: object) -> msgspec.Raw:
+    text = bytes(_in_one_form(value))
+    return msgspec.Raw(text + b"0" if text.endswith(b".") else text)
+
+
 _PLAIN_ENCODER: Final = msgspec.json.Encoder(enc_hook=_as_sent)
-_SORTING_ENCODER: Final = msgspec.json.Encoder(enc_hook=_in_one_form, order="deterministic")
+_SORTING_ENCODER: Final = msgspec.json.Encoder(enc_hook=_in_one_valid_form, order="deterministic")
+_HASHING_ENCODER: Final = msgspec.json.Encoder(enc_hook=_in_one_form, order="deterministic")
 _BEYOND_ASCII: Final = re.compile("[^\x00-\x7f](?:[^\x00-\x1f]*[^\x00-\x7f])?")
 """Matches from the first to the last non-ASCII character of a line, because a text may contain a million of them."""
 
@@ -231,6 +237,11 @@ def json_sorted(value: object) -> bytes:
     return _encoded(value, _SORTING_ENCODER)
 
 
+def text_to_hash(value: object) -> bytes:
+    """Like `json_sorted`, but a long number may end in a point. That is not JSON, but stored hashes depend on it."""
+    return _encoded(value, _HASHING_ENCODER)
+
+
 def _encoded(value: object, encoder: msgspec.json.Encoder) -> bytes:
     try:
         return encoder.encode(value)
@@ -245,7 +256,7 @@ def _written_slowly(value: object, encoder: msgspec.json.Encoder) -> str:
     if isinstance(value, list):
         return f"[{','.join([_written_slowly(each, encoder) for each in value])}]"
     if isinstance(value, dict):
-        fields = sorted(value.items(), key=_first) if encoder is _SORTING_ENCODER else value.items()
+        fields = sorted(value.items(), key=_first) if encoder is not _PLAIN_ENCODER else value.items()
         return f"{{{','.join([f'{_quoted(name)}:{_written_slowly(each, encoder)}' for name, each in fields])}}}"
     return encoder.encode(value).decode()
 
@@ -289,7 +300,12 @@ def json_of(value: object) -> bytes:
     structs become objects, an `Enum` member becomes its value, and a set becomes a sorted list. Anything else raises
     `TypeError` or `ValueError`, which names the field.
     """
-    return json_plain(_checked(value, _text_of))
+    return json_plain(plain_copy(value))
+
+
+def plain_copy(value: object) -> Any:
+    """A deep copy of `value` in JSON's own types, converted as by `json_of`."""
+    return _checked(value, _text_of)
 
 
 def json_shown(value: object) -> str:

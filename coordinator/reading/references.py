@@ -6,7 +6,7 @@
 """
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Any, Final, NamedTuple
 
 from msgspec import Raw
@@ -53,13 +53,15 @@ def references(payload: Any) -> Iterator[Reference]:
             yield from references(each)
 
 
-def filled(payload: bytes, result_of: Callable[[str], bytes | None], most: int, *, only: str | None = None) -> bytes:
+def filled(
+    payload: bytes, result_of: Callable[[str], bytes | None], most: int, *, only: Container[str] | None = None
+) -> bytes:
     """Replace each reference in a payload with its value, giving JSON of at most `most` bytes. Raises `Misread`.
 
     The output depends only on the payload and the results, so every leader sends the same bytes.
 
     result_of: returns a step's result as JSON, or None if the step returned nothing.
-    only: the only step whose result is known so far. The other results are assumed to be as short as possible.
+    only: the steps whose results are known so far. The other results are assumed to be as short as possible.
     """
     if not may_refer(payload):
         return payload
@@ -76,7 +78,7 @@ def filled(payload: bytes, result_of: Callable[[str], bytes | None], most: int, 
         if MARK not in value:
             return {name: fill(each) for name, each in value.items()}
         reference = _reference(value)
-        if only not in (None, reference.step):
+        if only is not None and reference.step not in only:
             return 0
         if reference not in texts:
             if reference.step not in results:

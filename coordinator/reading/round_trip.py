@@ -13,7 +13,7 @@ from decimal import Decimal
 from typing import Any, Final, Literal
 from uuid import UUID
 
-from .annotations import bare_types, class_of, fields_in, fields_of, is_pydantic
+from .annotations import bare_types, class_of, fields_in, fields_of, hint_of_part, is_pydantic
 from .conversion import Converter, Mismatch, path_step
 from .json_text import json_of, json_value
 from .references import MARK, may_refer
@@ -119,19 +119,10 @@ def _around_placeholders(hint: Any, value: Any, written: Any) -> Any:
     for key, part in (_parts(value) or {}).items() if members else ():
         if _has(written, key):
             try:
-                written[key] = written_argument(Converter(_hint_of_part(members[0], key), lenient=True), part)
+                written[key] = written_argument(Converter(hint_of_part(members[0], key), lenient=True), part)
             except Mismatch as error:
                 raise Mismatch(error.problem, path_step(key) + error.path) from error
     return written
-
-
-def _hint_of_part(hint: Any, key: str | int) -> Any:
-    if (fields := fields_in(hint)) is not None:
-        return next((field.hint for field in fields.values() if field.key == key), Any)
-    parts = typing.get_args(hint)
-    if class_of(hint) is tuple and parts and parts[-1] is not ...:
-        return dict[str | int, Any](enumerate(parts)).get(key, Any)
-    return parts[-1 if isinstance(key, str) else 0] if parts and isinstance(class_of(hint), type) else Any
 
 
 # ------------------------------------------------------------------------------------------------ unset fields

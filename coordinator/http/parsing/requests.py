@@ -18,7 +18,7 @@ from ...protocol.record import Record, replace
 from ...protocol.registry import DEFAULT_PROTOCOL, PROTOCOLS, SAGA
 from ...protocol.transaction import Decision, State
 from ...reading.addresses import Misspelt, base_url
-from ...reading.json_text import GivenTwice, Malformed, json_request, json_sorted, json_value
+from ...reading.json_text import GivenTwice, Malformed, json_request, json_sorted, json_value, text_to_hash
 from ...reading.names import alike, fault_of, valid_participant
 from .fields import json_text, milliseconds, names_of, only, payload, said, seconds
 from .steps import STEP_FIELDS, check_plan, step
@@ -102,7 +102,7 @@ def new_transaction(body: Mapping[str, Any], limits: Limits) -> tuple[Transactio
             plain.append("retry_errors")
         if covers:
             plain.append(list(covers))
-        return _digest(json_sorted(plain))
+        return _digest(text_to_hash(plain))
 
     asked = TransactionRequest(
         new=NewTransaction(

@@ -728,3 +728,35 @@ async def test_a_saga_is_not_passed_on_to_an_older_leader() -> None:
         replicas.understand["n2"] = SAGAS
         with pytest.raises(NotLeader):
             await node.node.requests.submit(saga(plan("a")))
+
+
+async def test_cancelling_a_saga_that_has_timed_out_survives_a_leader_change(shop: Shop) -> None:
+    shop.rules = dict.fromkeys(("do p", "halt p"), lambda _: http(503, {}))
+    gid = await shop.begin(*CHAIN)
+    await shop.until("do p")
+    expire(shop.led.running, gid)
+    await shop.until("halt p")
+    assert (await shop.led.requests.abort(gid, "cancelled", 0.01)).decision is None
+    await shop.lead_anew()
+    shop.rules = {}
+    txn = await shop.ended(gid)
+    assert (txn.decision, txn.reason, txn.retryable) == (ABORT, "cancelled", False)
+
+
+@pytest.mark.parametrize("after", ["a", ""], ids=["sequential", "parallel"])
+@pytest.mark.parametrize(("size", "decision"), [(30_000, COMMIT), (40_000, ABORT)])
+async def test_results_that_together_overfill_a_retry_step_prevent_the_commit(shop, after, size, decision):
+    shop.rules = {f"do {name}": {"state": "done", "result": "x" * size} for name in "ab"}
+    last = plan("r", RETRY, "ab", payload=[{"$result": "a"}, {"$result": "b"}])
+    gid = await shop.begin(plan("a"), plan("b", after=after), last)
+    assert (await shop.ended(gid)).decision is decision
+
+
+async def test_a_completion_with_a_long_whole_decimal_stores_valid_json(shop: Shop) -> None:
+    shop.rules = {"do a": {"state": "started"}}
+    gid = await shop.begin(plan("a"))
+    await eventually(lambda: "a" in shop.led.driver.tally(gid).steps)
+    for number in (b"12345678901234567.00", b"12345678901234567.0"):
+        path = f"/v1/transactions/{gid}/branches/a/complete"
+        assert (await shop.led.running.call("POST", path, raw=b'{"result":%s}' % number)).status == 200
+    assert result_of(shop.txn(gid).branches[0]) == b"12345678901234567.0"

@@ -31,6 +31,7 @@ from outlast.coordinator.reading.json_text import (
     json_sorted,
     json_utf8,
     json_value,
+    text_to_hash,
     whole,
 )
 from tests.support.json_values import JSON
@@ -414,3 +415,7 @@ def test_a_missing_timestamp_is_not_written_as_a_date():
 def test_keys_that_are_the_same_in_json_are_rejected():
     with pytest.raises(ValueError, match=r"two keys of a dictionary are the same in JSON.*, at amounts"):
         json_of({"amounts": {1: 10, "1": 20}})
+
+
+def test_the_hashed_form_of_a_long_whole_decimal_matches_stored_hashes():
+    assert text_to_hash(json_value(b"[12345678901234567.00]")) == b"[12345678901234567.]"
