@@ -7,12 +7,14 @@ coroutines         runs a coroutine that never suspends, without an event loop
 results            branches and results: a new field goes here
 errors             the exceptions that calls raise
 saga               `Saga`, which builds a saga step by step
+payload_contents   notices a payload that is changed and reused for another step
 interface          `Interface`, which declares operations for typed calls
 transaction        application-managed transactions, in which the application runs its own SQL
 sync_transaction   application-managed transactions for `SyncClient`
 unentered          detects a call of `enlist` without `with`
 adapters           selects the adapter for a database pool or connection
 calls              retries a request across nodes until it is answered
+attempts           the idempotency keys of the attempts of one submission
 retries            backoff and retry budgets
 nodes              the list of nodes, and which one to try first
 sender             sends one request to one node

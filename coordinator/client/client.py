@@ -26,7 +26,6 @@ event loop.
 import logging
 import os
 import random
-import re
 import uuid
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
@@ -34,15 +33,18 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Literal, Self, cast
+from typing import Any, Final, Literal, Self, cast, get_args
 from urllib.parse import quote, urlencode
 
 from ..protocol.transaction import Decision, State
 from ..reading.false_approvals import approval_warning, looks_like_refusal
+from ..reading.json_text import plain_copy
+from .attempts import MAX_SEARCHED_ATTEMPTS, first_try, key_of_try, may_outlive_keys
 from .calls import ROOM, Calls
 from .errors import (
     ClientError,
     InvalidRequest,
+    NotAllowed,
     OutcomeUnknown,
     Overloaded,
     Unavailable,
@@ -172,6 +174,8 @@ class Client:
         """
         if or_raise and wait == "none":
             raise ValueError("or_raise needs a decision: set wait to 'decided' or 'ended'")
+        if not hasattr(tries, "__index__"):
+            raise TypeError(f"tries must be an integer, not {tries!r:.100}")
         if tries < 1 or (tries > 1 and wait == "none"):
             raise ValueError(
                 "tries must be at least 1, and tries above 1 needs a decision: set wait to 'decided' or 'ended'"
@@ -180,26 +184,26 @@ class Client:
         given_key = _checked_key(key)
         key, first = first_try(given_key, tries)
         _checked_key(key_of_try(key, tries))
-        retry_errors = None
-        if isinstance(branches, Saga):
-            if protocol not in (None, _SAGA):
-                raise ValueError(f"a Saga requires the protocol {_SAGA!r}, not {protocol!r:.100}")
-            protocol, asked, retry_errors = _SAGA, branches.to_json(), branches.retry_errors or None
-        elif isinstance(cast("object", branches), Branch):
-            raise TypeError("submit takes a list of branches, even if there is only one: write submit([branch])")
-        else:
-            asked = [_branch_json(item) for item in branches]
-        if timeout_s is None and protocol != _SAGA:
-            timeout_s = 10.0
-        request: dict[str, Any] = {"branches": asked, "wait": wait}
-        given = {"timeout_s": timeout_s, "protocol": protocol, "retry_errors": retry_errors, "covers": covers or None}
-        request |= {name: value for name, value in given.items() if value is not None}
+        request = _submission(branches, wait=wait, timeout_s=timeout_s, protocol=protocol, covers=covers)
+        if tries > 1:
+            request = plain_copy(request)  # another task or thread may change a payload between the attempts
+        is_saga = request.get("protocol") == _SAGA
         begin_until_s = self._until(patience_s)
-        until_s = begin_until_s + (_seconds(timeout_s or 0) if wait != "none" else 0.0)
+        until_s = begin_until_s + (_seconds(request.get("timeout_s", 0)) if wait != "none" else 0.0)
         # A saga's timeout can be days, which is too long to wait before reporting that no node is reachable.
-        post_until_s = begin_until_s if protocol == _SAGA else until_s
+        post_until_s = begin_until_s if is_saga else until_s
+        retained = None
+        if may_be_repeated and is_saga and first < tries and may_outlive_keys(request):
+            retained = await self._first_retained(key, range(first, tries + 1), post_until_s)
+        if retained is not None:
+            given_key, first = key_of_try(key, retained), retained
         txn = await self._begin("/v1/transactions", request, given_key, wait, until_s, post_until_s)
-        if first > 1 and txn.aborted and txn.retryable and not await self._continues(key, given_key, post_until_s):
+        if (
+            first > 1
+            and txn.aborted
+            and txn.retryable
+            and not await self._continues(key, given_key, post_until_s, is_retained=retained is not None)
+        ):
             key, first = given_key, 1
         for made in range(first, tries):
             if not (txn.aborted and txn.retryable):
@@ -232,6 +236,8 @@ class Client:
 
         Raises `NotFound`, `Forgotten`, `NotAllowed`, `Unavailable`.
         """
+        if wait and wait not in get_args(Wait):
+            _log.warning("get() does not wait, because `wait` must be 'decided' or 'ended', not %.100r", wait)
         until_s = self._until(patience_s)
         txn = await self._calls.call(
             "GET", _path("transactions", gid), read_transaction, until_s=until_s, harmless=True
@@ -499,12 +505,14 @@ class Client:
             until_s += (txn.expires_at - txn.started_at).total_seconds()  # the node chose the timeout
         return replace(await self._follow(txn, wait, until_s), key=key)
 
-    async def _continues(self, original: str, key: str, until_s: float) -> bool:
+    async def _continues(self, original: str, key: str, until_s: float, *, is_retained: bool) -> bool:
         """Whether `key` belongs to the series of attempts that began with `original`, rather than to one of its own.
 
         It has its own series if the caller chose a key that only looks derived, or if an older client has started one.
+
+        is_retained: `key` was found by `_first_retained`, so `original` may have expired.
         """
-        if await self._attempt(original, key, until_s) is None:
+        if not is_retained and await self._attempt(original, key, until_s) is None:
             return False
         return await self._attempt(key_of_try(key, 2), key, until_s) is None
 
@@ -513,10 +521,8 @@ class Client:
 
         Raises `OutcomeUnknown`, with `resume_key` as its key, if no node can tell whether the attempt exists.
         """
-        path = f"/v1/transactions?{urlencode({'key': key})}"
-        until_s = max(until_s, self._until(_LOOKUP_S))
         try:
-            found, _ = await self._calls.call("GET", path, read_page, until_s=until_s, harmless=True)
+            return await self._find(key, max(until_s, self._until(_LOOKUP_S)))
         except ClientError as error:
             raise OutcomeUnknown(
                 f"an attempt was aborted, but an earlier call with the same key may have made another, {key}, "
@@ -525,6 +531,19 @@ class Client:
                 status=error.status,
                 key=resume_key,
             ) from error
+
+    async def _first_retained(self, key: str, numbers: range, until_s: float) -> int | None:
+        """The number of the first attempt whose key is still valid. Posting an expired key would start a new saga."""
+        # Older nodes cannot search by key, and some roles may not. The submission then reports any real problem.
+        with suppress(InvalidRequest, NotAllowed):
+            for number in numbers[:MAX_SEARCHED_ATTEMPTS]:
+                if await self._find(key_of_try(key, number), until_s) is not None:
+                    return number
+        return None
+
+    async def _find(self, key: str, until_s: float) -> TransactionResult | None:
+        path = f"/v1/transactions?{urlencode({'key': key.strip()})}"  # HTTP has trimmed the header that stored the key
+        found, _ = await self._calls.call("GET", path, read_page, until_s=until_s, harmless=True)
         return found[0] if found else None
 
     async def _follow(self, txn: TransactionResult, wait: Wait, until_s: float) -> TransactionResult:
@@ -546,6 +565,31 @@ class Client:
                 await self._calls.pause(failures, until_s)
                 failures += 1
         return txn
+
+
+def _submission(
+    branches: Sequence[Branch | Mapping[str, Any]] | Saga,
+    *,
+    wait: Wait,
+    timeout_s: float | None,
+    protocol: str | None,
+    covers: Sequence[str],
+) -> dict[str, Any]:
+    """The body of the request that submits a transaction."""
+    retry_errors = None
+    if isinstance(branches, Saga):
+        if protocol not in (None, _SAGA):
+            raise ValueError(f"a Saga requires the protocol {_SAGA!r}, not {protocol!r:.100}")
+        protocol, asked, retry_errors = _SAGA, branches.to_json(), branches.retry_errors or None
+    elif isinstance(cast("object", branches), Branch):
+        raise TypeError("submit takes a list of branches, even if there is only one: write submit([branch])")
+    else:
+        asked = [_branch_json(item) for item in branches]
+    if timeout_s is None and protocol != _SAGA:
+        timeout_s = 10.0
+    request: dict[str, Any] = {"branches": asked, "wait": wait}
+    given = {"timeout_s": timeout_s, "protocol": protocol, "retry_errors": retry_errors, "covers": covers or None}
+    return request | {name: value for name, value in given.items() if value is not None}
 
 
 def _branch_json(item: Branch | Mapping[str, Any]) -> dict[str, Any]:
@@ -576,21 +620,6 @@ def _names(participants: Sequence[str]) -> tuple[str, ...]:
     if isinstance(participants, str):
         raise TypeError(f"participants must be a list of names, such as [{participants!r}]")
     return tuple(participants)
-
-
-def key_of_try(key: str, number: int) -> str:
-    """The key of the `number`th transaction that one submission begins."""
-    return key if number == 1 else f"{key}/try-{number}"
-
-
-def first_try(key: str, tries: float) -> tuple[str, int]:
-    """The original key and the attempt's number, if `key` looks like that of a later attempt.
-
-    `OutcomeUnknown.key` can be such a key. A call with it must continue the original series, because a series of its
-    own could commit in addition to that one.
-    """
-    derived = re.fullmatch(r"(.+)/try-([1-9][0-9]*)", key)
-    return (derived[1], int(derived[2])) if derived and 1 < int(derived[2]) <= tries else (key, 1)
 
 
 def _seconds(timeout_s: float) -> float:

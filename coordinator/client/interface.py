@@ -49,7 +49,8 @@ class Declaration(Generic[P, R_co]):
             raise TypeError(f"{self.name}: {error}") from None
         for name, value in arguments.items():
             converter = self._parameters[name]
-            if type(value) not in converter.unchanged:
+            # A container is always copied, because a loop may change it and pass it again.
+            if type(value) not in converter.unchanged or isinstance(value, dict | list):
                 try:
                     arguments[name] = written_argument(converter, value)
                 except Mismatch as error:

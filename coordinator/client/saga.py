@@ -13,14 +13,18 @@ Each step runs after the previous one, unless `after` says otherwise. The nodes 
 invalid one with `InvalidRequest` before anything starts.
 """
 
-from collections.abc import ItemsView, Iterable
-from typing import Any, Final, Generic, NoReturn, TypeVar, cast, get_args, overload
+import logging
+from collections.abc import ItemsView, Iterable, Iterator
+from typing import Any, Final, Generic, NoReturn, TypeVar, cast, overload
 
-from ..reading.annotations import bare_types, class_of, fields_in
+from ..reading.annotations import bare_types, fields_in, hint_of_part, omits_default
 from ..reading.conversion import Converter, describe
-from ..reading.json_text import Encodable
+from ..reading.json_text import Encodable, plain_copy
 from ..reading.references import MARK
-from .results import TypedBranch
+from .payload_contents import PayloadContents
+from .results import Branch, TypedBranch
+
+_log = logging.getLogger(__name__)
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
@@ -48,7 +52,7 @@ class _Placeholder(Encodable):
     def _pointer_to(self, key: object) -> str:
         if isinstance(key, bool) or not isinstance(key, str | int) or (isinstance(key, int) and key < 0):
             raise TypeError(f"a part of a result is selected by a field name or a non-negative index, not {key!r:.100}")
-        token = str(key).replace("~", "~0").replace("/", "~1")
+        token = str(plain_copy(key)).replace("~", "~0").replace("/", "~1")  # an enum is sent as its value
         return f"{self._at}/{token}"
 
     def __json_value__(self) -> dict[str, str]:
@@ -97,7 +101,13 @@ class _TypedPlaceholder(_Placeholder):
         kinds = bare_types(self._hint)
         for kind in kinds:
             if (field := (fields_in(kind) or {}).get(name)) is not None:
-                return _TypedPlaceholder(self._name, self._pointer_to(field.key), field.hint)
+                if omits_default(kind, name):
+                    raise TypeError(
+                        f"{self!r} may lack the field {name!r}, because {describe(kind)} has omit_defaults=True. "
+                        "Pass the whole object, or remove that option"
+                    )
+                is_root = getattr(kind, "__pydantic_root_model__", False)  # sent as the value of its only field
+                return _TypedPlaceholder(self._name, self._at if is_root else self._pointer_to(field.key), field.hint)
         if Any in kinds:
             return self[name]
         raise AttributeError(
@@ -106,12 +116,10 @@ class _TypedPlaceholder(_Placeholder):
         )
 
     def __getitem__(self, key: str | int) -> "_TypedPlaceholder":
-        kind, hint = bare_types(self._hint)[0], Any
-        if isinstance(key, str) and key in (fields := fields_in(kind) or {}):
-            hint = fields[key].hint
-        elif class_of(kind) in (list, dict) and get_args(kind):
-            hint = get_args(kind)[-1]
-        return _TypedPlaceholder(self._name, self._pointer_to(key), hint)
+        kind = next((kind for kind in bare_types(self._hint) if kind is not type(None)), Any)
+        if getattr(kind, "__pydantic_root_model__", False):
+            return self.root[key]
+        return _TypedPlaceholder(self._name, self._pointer_to(key), hint_of_part(kind, key))
 
 
 class Step(Returned):
@@ -170,6 +178,7 @@ class Saga:
         self.retry_errors = retry_errors
         self._branches: list[dict[str, Any]] = []
         self._taken: set[str] = set()
+        self._contents = PayloadContents()
 
     @overload
     def step(
@@ -254,11 +263,19 @@ class Saga:
             sent = call.to_json()
             fields |= {"participant": sent["participant"], "payload": sent["payload"]}
             name = call.name if name is None else name
+        elif isinstance(call, Branch):
+            raise TypeError("a step cannot be a Branch: pass its participant and payload as separate arguments")
         name = self._free_name(fields.get("participant", kind)) if name is None else name
         branch: dict[str, Any] = {"branch": name, "kind": kind}
         if after is not None:
-            named = (after,) if isinstance(after, Step | str) else after
-            branch["after"] = [each.name if isinstance(each, Step) else each for each in named]
+            branch["after"] = _names_in(after, name)
+        if (other := self._contents.add(name, fields.get("payload"))) is not None:
+            _log.warning(
+                "the saga steps %s and %s share a dict or list that was changed between them, so both will receive its "
+                "latest contents. Create a new one for each step",
+                other,
+                name,
+            )
         branch |= {field: value for field, value in fields.items() if value is not None or field == "payload"}
         self._branches.append(branch)
         self._taken.add(name.lower())
@@ -271,3 +288,18 @@ class Saga:
             number += 1
             name = f"{default}-{number}"
         return name
+
+
+def _names_in(after: Step | str | Iterable[Step | str], step: str) -> list[str]:
+    """The names of the predecessors of `step`."""
+    named = (after,) if isinstance(after, Step | str) else after
+    names = [each.name if isinstance(each, Step) else each for each in named]
+    if isinstance(after, set | frozenset):
+        names.sort(key=str)  # a retry with the same idempotency key must send the same order
+    elif isinstance(after, Iterator) and not names:
+        _log.warning(
+            "the saga step %s will wait for no other step, because its `after` is an empty or exhausted iterator. "
+            "Pass a list instead",
+            step,
+        )
+    return names

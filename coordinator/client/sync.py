@@ -124,9 +124,15 @@ def _call(method: Callable[Concatenate[Client, _P], Coroutine[Any, Any, _T]]) ->
     @wraps(method)
     def call(self: "SyncClient", /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         worker = self._working()
-        return worker.wait_for(method(worker.client, *args, **kwargs))
+        named = {name: _consumed(value) for name, value in kwargs.items()}
+        return worker.wait_for(method(worker.client, *map(_consumed, args), **named))
 
     return call
+
+
+def _consumed(argument: Any) -> Any:
+    """Run an iterator in the caller's thread, because it may use that thread's database connection or variables."""
+    return list(argument) if isinstance(argument, Iterator) else argument
 
 
 def _each(method: Callable[Concatenate[Client, _P], AsyncIterator[_T]]) -> Callable[Concatenate[Any, _P], Iterator[_T]]:
@@ -154,7 +160,7 @@ class SyncClient:
     """
 
     def __init__(self, urls: Sequence[str], **settings: Any) -> None:
-        self._make = partial(Client, urls, **settings)
+        self._make = partial(Client, _consumed(urls), **settings)
         # Create a client right away, so that invalid arguments are reported here.
         self._shares = {os.getpid(): _ProcessState(self._make())}
 

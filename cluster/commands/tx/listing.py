@@ -8,7 +8,8 @@ from math import inf
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from outlast.coordinator.client.client import MAX_KEY, first_try, key_of_try
+from outlast.coordinator.client.attempts import first_try, key_of_try
+from outlast.coordinator.client.client import MAX_KEY
 from outlast.coordinator.config import ConfigError
 from outlast.coordinator.protocol.transaction import State
 from outlast.coordinator.reading.names import alike

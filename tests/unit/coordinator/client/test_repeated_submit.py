@@ -3,6 +3,7 @@
 import asyncio
 import pickle
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -17,7 +18,7 @@ from outlast.coordinator.client import (
     Unavailable,
 )
 from outlast.coordinator.client.results import read_transaction
-from tests.support.nodes import RunningNode
+from tests.support.nodes import RunningNode, expire
 from tests.support.participants import ScriptedParticipant, hang, honest, on, refusing
 from tests.support.scripted_nodes import each, transaction
 from tests.support.waiting import eventually
@@ -128,6 +129,51 @@ async def test_a_series_that_an_older_client_derived_from_a_later_attempt_is_fou
     *_, committed = [await client.submit(ORDER, key=key) for key in ("order", "order/try-2", "order/try-2/try-2")]
     again = await client.submit(ORDER, key="order/try-2", tries=5)
     assert (again.committed, again.gid) == (True, committed.gid)
+
+
+@pytest.mark.parametrize("key", ["order ", " order"])
+async def test_a_key_with_spaces_around_it_continues_the_same_series(client, scripted, key):
+    scripted.rule = on("prepare", each(LOCKED, LOCKED, honest, honest))
+    first = await client.submit(ORDER, key=key, tries=5)
+    assert (await client.submit(ORDER, key=f"{key}/try-2", tries=5)).gid == first.gid
+
+
+@pytest.mark.parametrize("key", ["order", "order/try-2"])
+@pytest.mark.parametrize("second_is_retained", [False, True])
+async def test_a_long_saga_is_found_after_the_keys_of_earlier_attempts_have_expired(
+    client, node, scripted, key, second_is_retained
+):
+    submit = partial(client.submit, ORDER, protocol="saga", timeout_s=3 * 86_400)
+    if second_is_retained:
+        scripted.rule = on("do", LOCKED)
+        gid = (await submit(key="order/try-2", wait="none")).gid
+        expire(node, gid)
+        assert (await client.get(gid, wait="ended")).retryable
+        scripted.rule = honest
+    third = await submit(key="order/try-3")
+    assert (await submit(key=key, tries=5)).gid == third.gid
+
+
+async def test_all_attempts_send_the_original_payload(client, scripted):
+    def change_and_refuse(heard):
+        payload["cents"] = 2
+        return LOCKED(heard)
+
+    payload = {"cents": 1}
+    scripted.rule = on("prepare", each(change_and_refuse, honest))
+    await client.submit([Branch("stock", payload)], tries=2)
+    assert [heard.body["payload"] for heard in scripted.heard if heard.call == "prepare"] == [{"cents": 1}] * 2
+
+
+async def test_tries_that_is_not_an_integer_sends_nothing(client):
+    with pytest.raises(TypeError, match="tries must be an integer"):
+        await client.submit(ORDER, tries=float("inf"))
+    assert [txn async for txn in client.list()] == []
+
+
+async def test_a_misspelled_wait_is_reported(client, caplog):
+    await client.get((await client.submit(ORDER)).gid, wait="end")
+    assert "`wait` must be 'decided' or 'ended', not 'end'" in caplog.text
 
 
 async def test_closing_the_client_during_a_call_does_not_claim_that_nothing_happened(
