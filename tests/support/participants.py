@@ -107,6 +107,7 @@ class ScriptedParticipant:
     """Listens while its context is open. `rule` may be changed at any time; `heard` is in order of arrival.
 
     hears_name_check: pass on the query that precedes a leader's first transaction, instead of answering it with 404.
+    passes_health_check: respond to the check that follows a broken connection, instead of hanging up.
     """
 
     rule: Rule = honest
@@ -114,6 +115,7 @@ class ScriptedParticipant:
     heard: list[Heard] = field(default_factory=list)
     connections: int = 0
     hears_name_check: bool = False
+    passes_health_check: bool = False
     _server: asyncio.Server | None = None
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
     _streams: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = field(default_factory=list)
@@ -182,6 +184,10 @@ class ScriptedParticipant:
                 heard = await _request(reader, connection)
                 if not self.hears_name_check and "/branches?gid=" in heard.path and "&gid=" in heard.path:
                     writer.write(http(404, close=True))
+                    return
+                if heard.path.endswith("/healthz") and "accept" not in heard.headers:  # the doctor's probe has one
+                    if self.passes_health_check:
+                        writer.write(http(404, close=True))
                     return
                 self.heard.append(heard)
                 answer = self.rule(heard)

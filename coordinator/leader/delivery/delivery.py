@@ -15,8 +15,8 @@ other response leaves the result *unknown*, and the message is retried after a p
 - If a request times out, its messages are retried one by one, alongside the others, and the batch size is halved.
 - If the response to a whole batch is invalid, the batch size is halved and the retry follows soon, until the offending
   message is isolated. That message is then always sent alone.
-- If the connection of a probe breaks, its message may be crashing the participant's handler. That message is isolated
-  too, and joins the stragglers, so that the next probe tries other messages.
+- If a retry gets no valid HTTP response, but a health check does, a message is crashing the participant's handler. It
+  is isolated in the same way. Without that check, a TCP proxy in front of a stopped participant would look the same.
 
 A message replaces any older message for the same branch. Work that was never sent can be taken back (`take_back`): the
 participant does not know the branch, and needs no abort. A saga step can also be taken back if no attempt ever got a
@@ -40,7 +40,7 @@ from typing import Final
 from outlast.cluster.replication.clock import Clock
 
 from ...config import Limits, Timing
-from ...connections import Connections, Disconnected, NotAnswered, NotConnected, PostFailed
+from ...connections import Connections, NotAnswered, NotConnected, PostFailed
 from ...ledger.verdicts import Participant
 from ...protocol.causes import cause_of
 from ...protocol.messages import (
@@ -294,8 +294,6 @@ class Delivery:
         """Start as many workers as there is work for; only one, until it is known whether the participant is back."""
         if channel.failures and queue.phase is not Phase.END and channel.queues[Phase.END].busy:
             return  # the decisions, which release locks, find out whether the participant is back
-        if channel.failures and queue.phase is Phase.STRAGGLER and channel.queues[Phase.WORK].busy:
-            return  # a straggler may be the cause of the failures, so other messages make better probes
         most = 1 if channel.failures else workers_of(channel, queue.phase)
         while len(queue.waiting) > queue.starting * channel.most and not channel.resting and queue.workers < most:
             queue.workers += 1
@@ -320,29 +318,26 @@ class Delivery:
         queue.starting -= 1
         try:
             while batch := channel.next_batch(queue, self._clock.monotonic_s()):
-                answered, is_probe = channel.answered, channel.failures > 0
+                answered, is_retry = channel.answered, channel.failures > 0 or batch[0].breaks_batches
                 try:
                     answers = await self._requests.ask(channel.participant, batch)
                 except PostFailed as error:
                     if isinstance(error, NotAnswered):
                         self._late(channel, batch, str(error), is_down=channel.answered == answered)
                         continue
-                    if isinstance(error, Disconnected) and is_probe:
-                        self._broke_probe(channel, queue, batch, str(error))
-                        return
-                    if isinstance(error, Garbled | Disconnected) and batch[0].breaks_batches:
+                    is_garbled, sent = isinstance(error, Garbled), not isinstance(error, NotConnected)
+                    crashed = is_retry and sent and not is_garbled and await self._requests.is_up(channel.participant)
+                    if (is_garbled and batch[0].breaks_batches) or (crashed and len(batch) == 1):
                         self._broke_batch(channel, queue, batch[0], str(error))  # the others may be fine
                         continue
-                    is_halved = isinstance(error, Garbled) and self._halve(channel, queue, batch, str(error))
-                    sent = not isinstance(error, NotConnected)
+                    is_halved = (is_garbled or crashed) and self._halve(channel, queue, batch, str(error))
                     self._failed(channel, queue, batch, str(error), sent=sent, is_halved=is_halved)
                     if not sent:
                         self._end_unsent(channel, batch)
                     return
                 except Exception as error:
                     # A bug here must not lose messages, or the participant would silently never get them.
-                    retry = self._broke_probe if is_probe else self._failed
-                    retry(channel, queue, batch, f"unhandled exception on the coordinator: {error!r:.200}")
+                    self._failed(channel, queue, batch, f"unhandled exception on the coordinator: {error!r:.200}")
                     raise
                 self._up(channel, answers)
                 if channel.for_steps and self._room is not None and len(batch) > FEW:
@@ -482,19 +477,6 @@ class Delivery:
         if channel.messages.get(queued.key) is queued:
             queued.breaks_batches, queued.trouble = True, trouble
             self._tried_in_vain(channel, queue, queued)
-
-    def _broke_probe(self, channel: Channel, queue: Queue, batch: list[QueuedMessage], trouble: str) -> None:
-        """Keep a failed probe's messages from blocking the others.
-
-        The channel stays down, because a TCP proxy in front of a stopped participant breaks connections too.
-        """
-        if len(batch) > 1:
-            channel.most = len(batch) // 2
-            self._failed(channel, queue, batch, trouble, is_halved=True)
-            return
-        batch[0].breaks_batches, stragglers = True, channel.queues[Phase.STRAGGLER]
-        stragglers.waiting |= channel.unanswered(batch, trouble)
-        self._failed(channel, stragglers, [], trouble)
 
     def _failed(
         self,

@@ -80,7 +80,7 @@ class Phase(IntEnum):  # its hash is faster than that of an Enum
     """The kind of messages in a queue.
 
     WORK: prepares, or saga steps.
-    STRAGGLER: work that was answered *pending*, and any message that timed out or broke the connection of a probe.
+    STRAGGLER: work that was answered *pending*, and any message that timed out.
     END: decisions, or a saga's `Undo` and `Halt` messages.
     """
 

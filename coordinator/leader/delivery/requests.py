@@ -54,6 +54,9 @@ from .exceptions import ReportedExceptions
 from .queues import OF_STEPS, QueuedMessage
 from .traces import Traces
 
+_UP_WITHIN_S: Final = 1.0
+"""The timeout of the health check that follows a broken connection."""
+
 _STEP_ANSWER_BYTES: Final = 1 << 20
 """The minimum read limit for answers to steps, so that an oversized result is reported instead of being retried."""
 
@@ -119,6 +122,16 @@ class ParticipantRequests:
         except Malformed as error:
             raise Garbled(f"a batch was answered with an invalid response: {error}") from error
         return list(map(self._read_item, batch, items))
+
+    async def is_up(self, participant: Participant) -> bool:
+        """Whether the participant responds to a request that has no effect. Any status counts, even 404."""
+        try:
+            await self.connections.request(
+                participant.url, "GET", "/healthz", {}, b"", most=self.limits.max_answer_bytes, timeout_s=_UP_WITHIN_S
+            )
+        except PostFailed:
+            return False
+        return True
 
     async def tell(self, participant: Participant, path: str, body: bytes, lost: Callable[[], None]) -> None:
         """Send something that needs no answer; `lost` is called if it was not received."""

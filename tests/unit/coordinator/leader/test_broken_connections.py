@@ -21,6 +21,7 @@ async def test_other_transactions_overtake_messages_that_crash_the_handler(node,
         return node.node.ledger.get(gid).state == "committed"
 
     scripted.rule = lambda heard: None if crashes(heard) else honest(heard)
+    scripted.passes_health_check = True
     await node.register("shop", scripted.url, batch=batch)
     stuck = [await submit("bad") for _ in range(3)]
     await eventually(lambda: any(map(crashes, scripted.heard)))
@@ -29,3 +30,16 @@ async def test_other_transactions_overtake_messages_that_crash_the_handler(node,
     assert not any(map(is_committed, stuck))
     scripted.rule = honest
     await eventually(lambda: all(map(is_committed, stuck)))
+
+
+async def test_an_outage_behind_a_tcp_proxy_is_probed_with_one_step_only(node, scripted):
+    """A step that was never sent needs no compensation, so its saga's other compensations need not wait."""
+    saga = {"protocol": "saga", "branches": [{"participant": "shop"}], "wait": "none", "timeout_s": 300}
+    scripted.rule = lambda _: None
+    await node.register("shop", scripted.url)
+    await node.call("POST", "/v1/transactions", saga)
+    await eventually(lambda: scripted.calls().count("do") >= 2)
+    later = (await node.call("POST", "/v1/transactions", saga)).json["gid"]
+    scripted.heard.clear()
+    await eventually(lambda: scripted.calls().count("do") >= 3)
+    assert later not in {heard.body.get("gid") for heard in scripted.heard}
