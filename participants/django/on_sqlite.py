@@ -23,8 +23,8 @@ _has_functions: Final[WeakSet[apsw.Connection]] = WeakSet()
 class DjangoSqliteManager(SqliteManager):
     """Defines Django's SQL functions from the start. A check constraint may need them when a branch is committed."""
 
-    def _new_store(self) -> Store:
-        store = super()._new_store()
+    def _new_store(self, *, is_reopening: bool = False) -> Store:
+        store = super()._new_store(is_reopening=is_reopening)
         store.use(_define_functions)
         return store
 

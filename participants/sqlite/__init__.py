@@ -16,6 +16,7 @@
 | `outbox.py` | the transactional outbox: its tables, and the relay's queries |
 | `sandbox.py` | a private copy of the database, for testing operations |
 | `schema.py` | reads keys and foreign keys, and generates the triggers that guard locked rows |
+| `scripts.py` | runs the SQL scripts that create the schema |
 """
 
 from .manager import AlreadyOpen, SchemaUnfit, SqliteBranch, SqliteManager, SqliteSettings

@@ -222,7 +222,7 @@ class SqliteManager:
         self._identity = f"{self._path} (ID {self._store.identity})"
         return self._store.records.in_doubt()
 
-    def _new_store(self) -> Store:
+    def _new_store(self, *, is_reopening: bool = False) -> Store:
         return Store(
             self._path,
             self._operations,
@@ -232,6 +232,7 @@ class SqliteManager:
             blockers=self._blockers,
             now=self._now,
             vfs=self._vfs,
+            is_reopening=is_reopening,
         )
 
     def _close(self) -> None:
@@ -247,7 +248,7 @@ class SqliteManager:
         self._place.require()
         if self._store is None:
             assert self._lock_file is not None, "open() comes first, close() last"
-            self._store = self._new_store()
+            self._store = self._new_store(is_reopening=True)
         return self._store
 
     def _in_doubt(self) -> Sequence[InDoubt]:

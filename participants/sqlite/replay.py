@@ -95,6 +95,21 @@ def replay(db: apsw.Connection, redos: Sequence[bytes]) -> str | None:
     return why
 
 
+def lost_change(db: apsw.Connection, tables: Mapping[str, Table], redo: bytes) -> str | None:
+    """Describes a row that `replay` has not written. An `ON CONFLICT` clause can drop a row without any error."""
+    for change in apsw.Changeset.iter(redo):
+        table, new = tables.get(change.name.lower()), change.new
+        if table is None or new is None:
+            continue
+        expected = {at: (change.old or new)[at] for at in table.keys[0].columns}
+        expected |= {at: value for at, value in enumerate(new) if value is not apsw.no_change}
+        columns, marks = ", ".join(quoted(table.columns[at]) for at in expected), ", ".join("?" * len(expected))
+        find = f"SELECT 1 FROM main.{quoted(table.name)} WHERE ({columns}) IS ({marks}) LIMIT 1"  # noqa: S608  # quoted
+        if db.execute(find, [_value(each) for each in expected.values()]).get is None:
+            return f"table {table.name}: an ON CONFLICT clause would discard a row"
+    return None
+
+
 def inserts_into(redo: bytes, table: str) -> bool:
     """Whether the changes add a row to `table`."""
     return any(change.old is None and change.name.lower() == table.lower() for change in apsw.Changeset.iter(redo))
@@ -107,19 +122,19 @@ def _joined(redos: Sequence[bytes]) -> bytes:
         return builder.output()
 
 
-def respelled(db: apsw.Connection, tables: Mapping[str, Table], redo: bytes) -> bytes:
-    """Corrects a redo that changes only the spelling of primary keys, as from 'Ann' to 'ann' under NOCASE.
+def with_deletes_first(db: apsw.Connection, tables: Mapping[str, Table], redo: bytes) -> bytes:
+    """Moves a redo's deletes to the front, so that they free their keys before an `ON CONFLICT` clause can apply.
 
-    A session looks up the old row by its key, finds the new row, and records an update of the key in addition to the
-    insert of the new row. SQLite can apply neither. The corrected redo deletes the old row first.
+    It also corrects a change in the spelling of a primary key, as from 'Ann' to 'ann' under NOCASE. A session looks up
+    the old row by its key, finds the new row, and records an update of the key in addition to the insert of the new
+    row. SQLite can apply neither. The corrected redo deletes the old row instead of updating it.
     """
     with _builder() as gone, _builder() as others:
         gone.schema(db, "main")
-        found = False
         for change in apsw.Changeset.iter(redo):
             table, old, new = tables.get(change.name.lower()), change.old, change.new
             if table is None or old is None or new is None:
-                others.add_change(change)
+                (gone if new is None else others).add_change(change)
                 continue
             key = table.keys[0]
             if all(new[at] is apsw.no_change for at in key.columns):
@@ -129,8 +144,7 @@ def respelled(db: apsw.Connection, tables: Mapping[str, Table], redo: bytes) -> 
             if row is None or any(_differs(told, there) for told, there in zip(old, row, strict=True)):
                 return redo  # the row is not as it was recorded, so the redo cannot be corrected
             gone.add_delete(table.name, False, row)  # not by a trigger
-            found = True
-        return gone.output() + others.output() if found else redo
+        return gone.output() + others.output()
 
 
 @contextmanager

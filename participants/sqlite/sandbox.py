@@ -17,7 +17,8 @@ from ..sandbox import Changes, Row, Sandbox
 from .locks import Locks
 from .outbox import SCHEMA
 from .replay import row_of
-from .schema import OWN_PREFIX, Table, Value, read_tables, run_first
+from .schema import OWN_PREFIX, Table, Value, read_tables
+from .scripts import run_first
 from .work import SqliteSettings, TransactionLost, Worker
 
 _GIVEN: Final = "the next number"

@@ -1,4 +1,4 @@
-"""Reads the keys of an SQLite schema, which are needed to lock rows and replay changes, and runs schema scripts.
+"""Reads the keys of an SQLite schema, which are needed to lock rows and replay changes.
 
 A changeset identifies a row by its primary key, so each table needs one that is declared and never NULL. Unique keys
 and foreign keys are read too: two branches must not claim the same value of a UNIQUE column, and a parent row must not
@@ -9,7 +9,6 @@ index treats as equal must produce the same text, whatever their storage class o
 places, which must agree: in Python by `Key.text`, and in the guard triggers by `Key.expression`.
 """
 
-import re
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -28,22 +27,6 @@ Value = int | float | bytes | str | None
 
 PRIMARY: Final = ""
 """The name of a table's primary key; the others are called after their index."""
-
-_TO_SEMICOLON: Final = re.compile(
-    r"""(?:[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^]]*+]|--[^\n]*+|/\*.*?\*/|[^;])*+;?""", re.DOTALL
-)
-"""Matches up to the next semicolon outside string literals, quoted names and comments."""
-_COMMENTS: Final = re.compile(r"(?:[\s\ufeff;]|--[^\n]*(?:\n|$)|/\*.*?\*/)*+", re.DOTALL)
-_NOT_ITS_OWN: Final = re.compile(
-    r"(?:BEGIN|COMMIT|END|CREATE TABLE sqlite_\w+"
-    r"|PRAGMA\s+(?:foreign_keys|journal_mode|synchronous|recursive_triggers))\b",
-    re.IGNORECASE,
-)
-"""Statements that are skipped in a script: transaction control, the participant's pragmas, and SQLite's own tables."""
-IN_ANY_ORDER: Final = re.compile(
-    r"^\s*(?:PRAGMA\s+foreign_keys\s*=\s*OFF\b|BEGIN(?:\s+TRANSACTION)?\s*;)", re.IGNORECASE | re.MULTILINE
-)
-"""Identifies a dump, whose rows may precede their parents. Foreign keys must be disabled before its transaction."""
 
 _LOWER: Final = str.maketrans("ABCDEFGHIJKLMNOPQRSTUVWXYZ", "abcdefghijklmnopqrstuvwxyz")
 _COLLATIONS: Final = ("BINARY", "NOCASE", "RTRIM")
@@ -145,7 +128,10 @@ class Table:
         old, new = ([self._locked(key, row) for key in self.keys] for row in ("OLD", "NEW"))
         moved = []
         for key, was, will_be in zip(self.keys, old, new, strict=True):
-            changed = " OR ".join(f"OLD.{quoted(name)} IS NOT NEW.{quoted(name)}" for name in key.column_names)
+            changed = " OR ".join(
+                f"OLD.{quoted(name)} IS NOT NEW.{quoted(name)} COLLATE {collation}"
+                for name, collation in zip(key.column_names, key.collations, strict=True)
+            )
             moved.append(f"({was} OR {will_be})" if key.partial else f"(({changed}) AND ({was} OR {will_be}))")
         # A holder of only a key share allows changes of the other columns.
         held = self._locked(self.keys[0], "OLD", " AND mode <> 'key_share'")
@@ -172,40 +158,6 @@ class Table:
         text = key.expression(row, columns)
         wanted = f"tbl = {literal(key.table)} AND idx = {literal(key.name)} AND key = {text}{mode}"
         return f"EXISTS(SELECT 1 FROM outlast_lock WHERE {wanted})"  # noqa: S608  # names of the schema, quoted
-
-
-def run_first(db: apsw.Connection, script: str) -> None:
-    """Runs a script that initializes a new database. If there are tables already, only creates missing objects."""
-    find = "SELECT 1 FROM sqlite_schema WHERE substr(name, 1, 7) <> 'sqlite_' AND substr(name, 1, ?) <> ? LIMIT 1"
-    run_script(db, script, creates_missing=db.execute(find, (len(OWN_PREFIX), OWN_PREFIX)).get is not None)
-
-
-def run_script(db: apsw.Connection, script: str, *, creates_missing: bool = False) -> None:
-    """Runs a script, such as a dump, in the current transaction. Raises `apsw.Error` with the line number.
-
-    creates_missing: run only the statements that create an object which does not exist yet.
-    """
-    text, line = "", 1
-    for piece in _TO_SEMICOLON.findall(script):
-        text += piece
-        if piece.endswith(";") and not apsw.complete(text):
-            continue  # the semicolon is inside a trigger
-        statement = _COMMENTS.sub("", text, count=1)
-        line += text.count("\n") - statement.count("\n")
-        word = statement[:8].upper()
-        if word == "ROLLBACK":
-            raise apsw.SQLError(
-                f"line {line} of the schema is a ROLLBACK, which usually means that it comes from a failed dump"
-            )
-        if not _NOT_ITS_OWN.match(statement) and (word.startswith("CREATE") or not creates_missing):
-            try:
-                db.execute(statement)
-            except apsw.Error as error:
-                if not (creates_missing and str(error).endswith("already exists")):
-                    line += statement.encode()[: max(0, getattr(error, "error_offset", 0))].count(b"\n")
-                    raise type(error)(f"SQLite refuses line {line} of the schema: {error}") from error
-        line += statement.count("\n")
-        text = ""
 
 
 GUARD_MESSAGE: Final = "locked by a prepared transaction: "
@@ -337,10 +289,23 @@ def _read_references(
     return tuple(references)
 
 
+def as_stored(db: apsw.Connection, key: Key, values: Sequence[Value]) -> list[Value]:
+    """The values as the key's columns would store them: an integer column stores '7' as 7, for example."""
+    stored = list(values)
+    for at, column in enumerate(key.column_names):
+        if not _has_no_affinity(db, key.table, column):
+            cast = "CAST(?1 AS TEXT)" if _affinity(db, key.table, column) == "text" else "CAST(?1 AS NUMERIC)"
+            # The comparison applies the affinity to its other side, so it is false if the cast has lost anything.
+            stored[at] = db.execute(f"SELECT iif({cast} = ?1, {cast}, ?1)", (values[at],)).get
+    return stored
+
+
 def _has_spellings(db: apsw.Connection, table: str, column: str, collation: str) -> bool:
     """Whether different values can be equal keys: 'Ann' and 'ann', or 1 and 1.0 in a column without affinity."""
-    if collation != "BINARY":
-        return True
+    return collation != "BINARY" or _has_no_affinity(db, table, column)
+
+
+def _has_no_affinity(db: apsw.Connection, table: str, column: str) -> bool:
     return _affinity(db, table, column) == "none" or db.column_metadata("main", table, column)[0].upper() == "ANY"
 
 

@@ -52,16 +52,14 @@ from ..rules.step import Sagas
 from . import outbox
 from .holders import Holders
 from .locks import Locks
-from .replay import inserts_into, replay, replaying, respelled
+from .replay import inserts_into, replay, replaying, with_deletes_first
 from .schema import (
-    IN_ANY_ORDER,
     OWN_PREFIX,
     quoted,
     read_tables,
     require_fit,
-    run_first,
-    run_script,
 )
+from .scripts import IN_ANY_ORDER, run_first, run_script
 from .step_runner import StepRunner
 from .work import Blocked, Effects, SqliteSettings, TransactionLost, Worker
 
@@ -121,6 +119,7 @@ class Store:
         blockers: Blockers,
         now: Callable[[], float] = time.time,
         vfs: str | None = None,
+        is_reopening: bool = False,
     ) -> None:
         self._path, self._operations, self._settings = path, operations, settings
         self._blockers, self._now = blockers, now
@@ -142,7 +141,8 @@ class Store:
                 run_script(self._db, schema)
                 self.identity = self.records.identity()
                 self._read_schema()
-                require_fit(self._worker.unfit, settings.left_alone)
+                if not is_reopening:  # a table that was added in the meantime must not stop a running participant
+                    require_fit(self._worker.unfit, settings.left_alone)
             self._db.pragma("foreign_keys", True)
             self._steps = StepRunner(self.records.steps, self._worker, now)
             self._schema_version: int | None = self._db.pragma("schema_version")
@@ -489,7 +489,7 @@ class Store:
         why = replay(self._db, [redo])
         if why is not None and self._db.in_transaction:
             # Older versions stored such changes uncorrected.
-            other = respelled(self._db, self._worker.tables, redo)
+            other = with_deletes_first(self._db, self._worker.tables, redo)
             if other != redo:
                 why = replay(self._db, [other])
         if not self._db.in_transaction:

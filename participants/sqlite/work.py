@@ -35,9 +35,9 @@ from ..settings import DatabaseSettingsError
 from .locks import LockConflict, Locks, Mode, RowLock, WantedLocks
 from .numpy_values import adapt_numpy_values
 from .outbox import PUBLISH
-from .replay import STORAGE_ERRORS, replay, replaying, respelled
+from .replay import STORAGE_ERRORS, lost_change, replay, replaying, with_deletes_first
 from .savepoints import PREFIX, Savepoints
-from .schema import GUARD_MESSAGE, OWN_PREFIX, Table, Value, quoted
+from .schema import GUARD_MESSAGE, OWN_PREFIX, Table, Value, as_stored, quoted
 from .watchdog import Watchdog
 
 if TYPE_CHECKING:
@@ -76,9 +76,18 @@ _OPERATIONS_OWN: Final = apsw.SQLITE_PREPARE_PERSISTENT
 gets a statement that was compiled, and authorized, for the manager itself."""
 
 _READING_PRAGMAS: Final = frozenset(
-    ("foreign_key_list", "index_info", "index_list", "index_xinfo", "table_info", "table_list", "table_xinfo")
+    (
+        "data_version",
+        "foreign_key_list",
+        "index_info",
+        "index_list",
+        "index_xinfo",
+        "table_info",
+        "table_list",
+        "table_xinfo",
+    )
 )
-"""Pragmas that the session extension itself runs while it records changes."""
+"""Pragmas that the session extension runs while it records changes, and that FTS5 runs for a search."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -333,7 +342,7 @@ class SqliteBranch:
         columns = ", ".join(map(quoted, primary.column_names))
         # Lock the key as it is stored, because '1' and 1 may identify the same row.
         stored = self.one(f"SELECT {columns} FROM main.{quoted(known.name)} WHERE {where}", key)  # noqa: S608  # quoted
-        text = primary.text(stored if stored is not None else key)
+        text = primary.text(stored if stored is not None else as_stored(self.live_connection(), primary, key))
         if text is None:
             raise ValueError(f"the primary key of {known.name} is never NULL")
         lock = RowLock(known.name, primary.name, text)
@@ -629,10 +638,10 @@ class Worker:
 
         Raises `Refuse` if the trial fails, because the branch could then never commit.
         """
-        redo = respelled(self._db, self.tables, changes)
+        redo = with_deletes_first(self._db, self.tables, changes)
         self._db.execute("SAVEPOINT outlast_trial")
         with replaying(self._db):
-            why = replay(self._db, [redo])
+            why = replay(self._db, [redo]) or lost_change(self._db, self.tables, redo)
         refusal = None if why is None else Refuse(f"not_allowed: SQLite could not replay these changes: {why}")
         if not self._db.in_transaction:
             raise TransactionLost(key, refusal or Refuse("operation_failed"))

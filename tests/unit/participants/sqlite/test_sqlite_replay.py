@@ -181,8 +181,9 @@ async def test_other_connections_give_no_children_to_a_parent_that_is_about_to_g
 
 def careless(monkeypatch):
     """Changes are stored as a session records them, and nobody tries them: as it once was."""
-    monkeypatch.setattr(sqlite_work, "respelled", lambda *given: given[-1])
+    monkeypatch.setattr(sqlite_work, "with_deletes_first", lambda *given: given[-1])
     monkeypatch.setattr(sqlite_work, "replay", lambda *_: None)
+    monkeypatch.setattr(sqlite_work, "lost_change", lambda *_: None)
 
 
 async def test_a_branch_that_was_prepared_carelessly_is_committed_all_the_same(tmp_path, caplog):

@@ -1,0 +1,99 @@
+"""Runs the SQL scripts that create a participant's schema: hand-written ones, dumps and concatenated migrations."""
+
+import logging
+import re
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Final
+
+import apsw
+
+from . import outbox
+from .schema import OWN_PREFIX
+
+_log = logging.getLogger(__name__)
+
+_TO_SEMICOLON: Final = re.compile(
+    r"""(?:[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^]]*+]|--[^\n]*+|/\*.*?\*/|[^;])*+;?""", re.DOTALL
+)
+"""Matches up to the next semicolon outside string literals, quoted names and comments."""
+_COMMENTS: Final = re.compile(r"(?:[\s\ufeff;]|--[^\n]*(?:\n|$)|/\*.*?\*/)*+", re.DOTALL)
+_NOT_ITS_OWN: Final = re.compile(
+    r"(?:BEGIN|COMMIT|END|CREATE TABLE sqlite_\w+"
+    r"|PRAGMA\s+(?:foreign_keys|journal_mode|synchronous|recursive_triggers))\b",
+    re.IGNORECASE,
+)
+"""Statements that are skipped in a script: transaction control, the participant's pragmas, and SQLite's own tables."""
+IN_ANY_ORDER: Final = re.compile(
+    r"^\s*(?:PRAGMA\s+foreign_keys\s*=\s*OFF\b|BEGIN(?:\s+TRANSACTION)?\s*;)", re.IGNORECASE | re.MULTILINE
+)
+"""Identifies a dump, whose rows may precede their parents. Foreign keys must be disabled before its transaction."""
+
+_DEFINITION: Final = re.compile(r"(?:CREATE|ALTER|DROP)\b", re.IGNORECASE)
+_REMOVAL: Final = re.compile(r"DROP\b|ALTER\b.*\bRENAME\s+TO\b", re.IGNORECASE | re.DOTALL)
+
+
+def run_first(db: apsw.Connection, script: str) -> None:
+    """Runs a script that initializes a new database. If there are tables already, only creates missing objects."""
+    find = "SELECT 1 FROM sqlite_schema WHERE substr(name, 1, 7) <> 'sqlite_' AND substr(name, 1, ?) <> ? LIMIT 1"
+    if db.execute(find, (len(OWN_PREFIX), OWN_PREFIX)).get is None:
+        run_script(db, script)
+        return
+    definitions = [(line, statement) for line, statement in _statements(script) if _DEFINITION.match(statement)]
+    if any(_REMOVAL.match(statement) for _, statement in definitions):
+        definitions = _surviving(definitions)
+    for line, statement in definitions:
+        if statement[:6].upper() == "CREATE":
+            _run(db, line, statement, may_exist=True)
+
+
+def run_script(db: apsw.Connection, script: str) -> None:
+    """Runs a script, such as a dump, in the current transaction. Raises `apsw.Error` with the line number."""
+    for line, statement in _statements(script):
+        _run(db, line, statement)
+
+
+def _surviving(definitions: list[tuple[int, str]]) -> list[tuple[int, str]]:
+    """The statements for the objects that exist at the end of a script, so that dropped ones do not come back."""
+    objects = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
+    with closing(apsw.Connection(":memory:")) as scratch:
+        scratch.execute(outbox.SCHEMA)  # a trigger may publish events
+        own = set(scratch.execute(objects))
+        lines: dict[str, int] = {}
+        for line, statement in definitions:
+            try:
+                _run(scratch, line, statement, may_exist=True)
+            except apsw.Error as error:
+                _log.warning("objects that the schema drops may be recreated, as it fails on an empty file: %s", error)
+                return definitions
+            lines = {name: lines.get(name, line) for name, _ in scratch.execute(objects)}
+        left = [each for each in scratch.execute(objects) if each not in own]
+    return [(lines[name], sql) for name, sql in left if not _NOT_ITS_OWN.match(sql)]
+
+
+def _statements(script: str) -> Iterator[tuple[int, str]]:
+    """The statements to run, each with the number of its first line."""
+    text, line = "", 1
+    for piece in _TO_SEMICOLON.findall(script):
+        text += piece
+        if piece.endswith(";") and not apsw.complete(text):
+            continue  # the semicolon is inside a trigger
+        statement = _COMMENTS.sub("", text, count=1)
+        line += text.count("\n") - statement.count("\n")
+        if statement[:8].upper() == "ROLLBACK":
+            raise apsw.SQLError(
+                f"line {line} of the schema is a ROLLBACK, which usually means that it comes from a failed dump"
+            )
+        if not _NOT_ITS_OWN.match(statement):
+            yield line, statement
+        line += statement.count("\n")
+        text = ""
+
+
+def _run(db: apsw.Connection, line: int, statement: str, *, may_exist: bool = False) -> None:
+    try:
+        db.execute(statement)
+    except apsw.Error as error:
+        if not (may_exist and str(error).endswith("already exists")):
+            line += statement.encode()[: max(0, getattr(error, "error_offset", 0))].count(b"\n")
+            raise type(error)(f"SQLite refuses line {line} of the schema: {error}") from error
