@@ -345,7 +345,7 @@ class Operations:
             )
         if undoable:
             operation.require(After.UNDO)
-        if undoable is not False:
+        if undoable is not False or (refusable and operation.undo_refused):  # such a pivot is compensated too
             operation.require_shared_defaults(arguments)
         return operation.call(arguments, refusable=refusable and not operation.hears)
 

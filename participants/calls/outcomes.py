@@ -18,7 +18,7 @@ class Refuse(Exception):
         super().__init__(reason)
         # The reason may quote a lone surrogate from a payload, which no database can store.
         self.reason = reason[:_REASON_LIMIT].encode(errors="replace").decode()
-        self.retryable = retryable
+        self.retryable = bool(retryable)  # the coordinator rejects a vote with None or 1
 
 
 def ungrouped(error: BaseException) -> BaseException:

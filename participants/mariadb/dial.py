@@ -75,6 +75,7 @@ async def _configured(connection: Any, address: Address, settings: PreparedSetti
     flavor, lock_s, limit_s = flavor_of(version), lock_within_s(settings), settings.statement_within_s
     setup = (
         "SET SESSION autocommit = 1, session_track_state_change = ON, session_track_system_variables = '',"
+        " completion_type = 'NO_CHAIN',"  # otherwise, a COMMIT could leave a new transaction open on the connection
         f" sql_mode = CONCAT_WS(',', @@sql_mode, 'STRICT_ALL_TABLES'), {flavor.isolation} = 'READ-COMMITTED',"
         f" innodb_lock_wait_timeout = {lock_s}, lock_wait_timeout = {lock_s}, net_read_timeout = 60,"
         f" {flavor.session_settings.format(seconds=limit_s, milliseconds=math.ceil(limit_s * 1000))}"

@@ -158,7 +158,7 @@ class Steps:
             return record
         except Refuse as error:
             reaction = finish(stored, message, refused(key, error), undo_refused=leaves_traces)
-            if error.retryable or isinstance(reaction.answer, Pending):
+            if isinstance(reaction.answer, Pending):  # after a halt, even a retryable refusal is final
                 raise
         await self._keep(gid, key.branch, stored, reaction.record)
         return reaction.record

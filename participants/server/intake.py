@@ -357,7 +357,7 @@ class Intake:
         # No backoff for a lock: it will be released, and goods or money should not stay reserved longer than that.
         if isinstance(answer, Pending) and answer.reason is not None and not answer.reason.startswith(LOCKED):
             tries = 1 if before is None else before.tries + 1
-            rest_s = min(_SELDOM_S, 2.0 ** (tries - _PATIENT_TRIES)) if tries > _PATIENT_TRIES else 0.0
+            rest_s = min(_SELDOM_S, 2.0 ** min(tries - _PATIENT_TRIES, 16)) if tries > _PATIENT_TRIES else 0.0
             self._failing[key] = _Failing(answer, tries, self._loop.time() + rest_s)
             if len(self._failing) > _FAILING_LIMIT:
                 del self._failing[next(iter(self._failing))]

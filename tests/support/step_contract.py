@@ -337,6 +337,13 @@ class StepContract:
         assert isinstance(await do(bench, gid, op="call", account="ann", how="pass"), Refused)
         assert set() == TRACES
 
+    async def test_a_halted_pivot_that_keeps_asking_for_a_retry_is_compensated(self, bench):
+        TRACES.clear()
+        gid = bench.gid()
+        assert await do(bench, gid, kind="pivot", op="call", account="ann", how="fail") == pending(gid, "later")
+        assert isinstance(await insist(partial(send, bench, Halt(gid=gid, branch="b"))), Refused)
+        assert (set(), 100) == (TRACES, await bench.balance("ann"))
+
     async def test_outside_effects_stay_on_record_while_the_operation_is_unknown(self, bench):
         TRACES.clear()
         gid = bench.gid()

@@ -27,7 +27,7 @@ QUERIES = [
 def root(each_server, each_database):
     with connect("pymysql", each_server, each_database, autocommit=True) as root:
         yield root
-        rows(root, "SET GLOBAL sql_mode = DEFAULT")
+        rows(root, "SET GLOBAL sql_mode = DEFAULT, GLOBAL completion_type = DEFAULT")
 
 
 @pytest.fixture
@@ -105,3 +105,8 @@ def test_a_session_has_the_dialect_of_a_sqlalchemy_url_and_never_ignores_a_limit
 
     dialect = "mysql" if "+" in scheme else each_server.kind
     assert observed(f"{scheme}://{dsn.partition('://')[2]}", observe) == (dialect, [1, 1])
+
+
+def test_a_participant_does_not_inherit_chained_transactions(dsn, root):
+    rows(root, "SET GLOBAL completion_type = 'CHAIN'")
+    assert observed(dsn, lambda branch: branch.fetch("SELECT @@completion_type")) == [("NO_CHAIN",)]

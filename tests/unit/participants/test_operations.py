@@ -291,3 +291,8 @@ def test_the_run_methods_of_a_subclass_are_called():
     wrapped = Wrapped()
     calls = [wrapped.call(b"{}"), wrapped.call_step(b"{}", undoable=True), wrapped.call_after(After.UNDO, b"{}", None)]
     assert [call.run(object()) for call in calls] == ["run", "step", "UNDO"]
+
+
+@pytest.mark.parametrize(("given", "sent"), [(None, False), (1, True)])
+def test_a_refusal_is_retryable_if_the_value_is_true_in_python(given, sent):
+    assert Refuse("busy", retryable=given).retryable is sent
