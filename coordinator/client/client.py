@@ -188,15 +188,15 @@ class Client:
         if tries > 1:
             request = plain_copy(request)  # another task or thread may change a payload between the attempts
         is_saga = request.get("protocol") == _SAGA
+        retained = None
+        if may_be_repeated and is_saga and first < tries and may_outlive_keys(request):
+            retained = await self._latest_retained(key, range(first, tries + 1), patience_s)
+        if retained is not None:
+            given_key, first = key_of_try(key, retained), retained
         begin_until_s = self._until(patience_s)
         until_s = begin_until_s + (_seconds(request.get("timeout_s", 0)) if wait != "none" else 0.0)
         # A saga's timeout can be days, which is too long to wait before reporting that no node is reachable.
         post_until_s = begin_until_s if is_saga else until_s
-        retained = None
-        if may_be_repeated and is_saga and first < tries and may_outlive_keys(request):
-            retained = await self._first_retained(key, range(first, tries + 1), post_until_s)
-        if retained is not None:
-            given_key, first = key_of_try(key, retained), retained
         txn = await self._begin("/v1/transactions", request, given_key, wait, until_s, post_until_s)
         if (
             first > 1
@@ -510,7 +510,7 @@ class Client:
 
         It has its own series if the caller chose a key that only looks derived, or if an older client has started one.
 
-        is_retained: `key` was found by `_first_retained`, so `original` may have expired.
+        is_retained: `key` was found by `_latest_retained`, so `original` may have expired.
         """
         if not is_retained and await self._attempt(original, key, until_s) is None:
             return False
@@ -532,14 +532,18 @@ class Client:
                 key=resume_key,
             ) from error
 
-    async def _first_retained(self, key: str, numbers: range, until_s: float) -> int | None:
-        """The number of the first attempt whose key is still valid. Posting an expired key would start a new saga."""
+    async def _latest_retained(self, key: str, numbers: range, patience_s: float | None) -> int | None:
+        """The number of the latest attempt whose key is still valid. Posting an expired key would start a new saga."""
+        latest = None
         # Older nodes cannot search by key, and some roles may not. The submission then reports any real problem.
         with suppress(InvalidRequest, NotAllowed):
             for number in numbers[:MAX_SEARCHED_ATTEMPTS]:
-                if await self._find(key_of_try(key, number), until_s) is not None:
-                    return number
-        return None
+                # A slow compensation keeps its key valid, so keys can expire in any order.
+                if (found := await self._find(key_of_try(key, number), self._until(patience_s))) is not None:
+                    latest = number
+                    if not (found.aborted and found.retryable):
+                        break
+        return latest
 
     async def _find(self, key: str, until_s: float) -> TransactionResult | None:
         path = f"/v1/transactions?{urlencode({'key': key.strip()})}"  # HTTP has trimmed the header that stored the key

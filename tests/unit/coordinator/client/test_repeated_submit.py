@@ -139,14 +139,14 @@ async def test_a_key_with_spaces_around_it_continues_the_same_series(client, scr
 
 
 @pytest.mark.parametrize("key", ["order", "order/try-2"])
-@pytest.mark.parametrize("second_is_retained", [False, True])
+@pytest.mark.parametrize("retained", [None, "order", "order/try-2"])
 async def test_a_long_saga_is_found_after_the_keys_of_earlier_attempts_have_expired(
-    client, node, scripted, key, second_is_retained
+    client, node, scripted, key, retained
 ):
     submit = partial(client.submit, ORDER, protocol="saga", timeout_s=3 * 86_400)
-    if second_is_retained:
+    if retained:
         scripted.rule = on("do", LOCKED)
-        gid = (await submit(key="order/try-2", wait="none")).gid
+        gid = (await submit(key=retained, wait="none")).gid
         expire(node, gid)
         assert (await client.get(gid, wait="ended")).retryable
         scripted.rule = honest
