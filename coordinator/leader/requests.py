@@ -509,10 +509,10 @@ class Requests:
             return applied.txn
         require_whole(txn)
         if txn.acknowledged_at is None:
-            raise Conflict(
-                f"{gid} has no heuristic outcome, so there is nothing to acknowledge",
-                code="not_resolved",
-            )
+            why = "has no heuristic outcome, so there is nothing to acknowledge"
+            if txn.heuristic is not None:
+                why = f"is marked as {txn.heuristic}, but cannot be acknowledged yet: resolve its open branches first"
+            raise Conflict(f"{gid} {why}", code="not_resolved")
         return txn
 
     # -------------------------------------------------------------------------------------------- reading

@@ -76,8 +76,8 @@ class Sagas:
             payload = b"null"  # the participant compensates with the payload that it stored
         if type(message) is Undo:
             branch = _branch(txn, message.branch)
-            if branch.compressed is not None:
-                return replace(message, payload=payload, result=result_of(branch))
+            if (result := result_of(branch)) is not message.result:
+                return replace(message, payload=payload, result=result)
         return message if payload is message.payload else replace(message, payload=payload)
 
     def _not_sent(self, running: Running, participant: str, message: Do | Undo, why: str, owed_s: float) -> None:

@@ -5,6 +5,7 @@ snapshot space and network bandwidth on all nodes. The leader compresses a large
 that carries it, and the result stays compressed until a client asks for it.
 """
 
+import re
 import zlib
 from typing import Final, TypeVar
 
@@ -24,6 +25,9 @@ _LEVEL: Final = 1
 _LONGEST: Final = 64 << 20
 """The limit on decompressed size: more than any log accepts, and far less than a forged input could expand to."""
 
+_BARE_POINT: Final = re.compile(rb"\.(?<=[0-9]\.)(?=[,\]}]|\Z)")
+_STRING_OR_BARE_POINT: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|' + _BARE_POINT.pattern)
+
 
 def lean(entry: _WithVotes) -> _WithVotes:
     """The same entry, with large results compressed where that makes them smaller."""
@@ -39,7 +43,15 @@ def _lean(vote: BranchVote) -> BranchVote:
 
 def result_of(branch: Branch) -> bytes | None:
     """The JSON text that a participant returned, None without one. Raises `Malformed` for bytes that do not expand."""
-    return branch.result if branch.compressed is None else expanded(branch.compressed)
+    text = branch.result if branch.compressed is None else expanded(branch.compressed)
+    return text and repaired(text)
+
+
+def repaired(text: bytes) -> bytes:
+    """Add the zero that version 0.2.0 dropped from numbers such as 12345678901234567.0 in a completed step's result."""
+    if _BARE_POINT.search(text) is None:
+        return text
+    return _STRING_OR_BARE_POINT.sub(lambda found: b".0" if found[0] == b"." else found[0], text)
 
 
 def expanded(compressed: bytes) -> bytes:

@@ -39,8 +39,8 @@ def caught_up(txn: Transaction, entry: Reconciled, header: Header) -> Transactio
     if txn.decision is None and entry.decision is not None:
         reason = entry.reason or "found out after a restore"
         txn = _decided(txn, Decided(gid=txn.gid, decision=entry.decision, reason=reason, votes=entry.votes), header)
-        if txn.decision is None and entry.decision is Decision.ABORT:
-            # The pivot may be done, so its participant must be asked first.
+        if txn.decision is None and txn.closing is None and entry.decision is Decision.ABORT:
+            # The pivot may be done, so its participant must be asked first. An earlier reason stays, as on older nodes.
             txn = _evolve(txn, Closing(gid=txn.gid, reason=reason), header) or txn
     return txn
 

@@ -30,7 +30,7 @@ from ..reading.json_text import MAX_NESTING, Malformed, json_value, nested_too_d
 from ..reading.names import fault_of, valid_participant
 from ..wire import to_msgpack
 from .backup_file import PIECE_BYTES
-from .compressed_results import result_of
+from .compressed_results import repaired, result_of
 from .packed import held_covers_of, is_row, key_and_kept, protocol_and_results, row_of
 from .record_codec import Newer, RecordCodec
 from .rows import Keys, Rows, rows_of
@@ -222,7 +222,7 @@ def _refuse_strange_json(text: bytes) -> None:
         raise Malformed("JSON that is not encoded in UTF-8")  # which could hide brackets
     if nested_too_deeply(text):
         raise Malformed(f"JSON that is nested more than {MAX_NESTING} deep")
-    json_value(text)
+    json_value(repaired(text))
 
 
 def renamed(stored: str, configured: str) -> str:

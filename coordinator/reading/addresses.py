@@ -134,6 +134,8 @@ def base_url(text: str) -> str:
     if "@" in authority:
         raise Misspelt("it contains a user name (...@), which would never be sent: remove it, and use a token instead")
     _check_authority(authority)
+    # A template such as `http://[$HOST]` brackets every host, but `urlsplit` accepts only IPv6 addresses there.
+    authority = re.sub(r"^\[([^:\]]+)]", r"\1", authority)
     # Letters beyond ASCII can only be sent in this form.
     url = f"{scheme.lower()}://{authority}{slash}{quote(path, safe=string.punctuation)}".rstrip("/")
     if len(url) > MAX_URL:

@@ -343,7 +343,7 @@ class Transactions(RouteGroup):
             txn = await self._requests.abort(gid, f"requested by a client{by}", wait_s)
             return self._transaction(txn, status=200 if txn.decision is not None else 202)
 
-        return await self._relay.run(request, here, wait_s=wait_s)
+        return await self._relay.run(request, here, extra=partial(_patience, wait_s), wait_s=wait_s)
 
     async def _resolve(self, request: Request) -> HttpResponse:
         gid = request.parts["gid"]

@@ -165,3 +165,8 @@ def test_certificate_errors_and_resets_are_not_reported_as_missing_tls():
     refused.reason = "CERTIFICATE_VERIFY_FAILED"
     assert not speaks_no_tls(refused)
     assert not speaks_no_tls(OSError("reset"))
+
+
+@pytest.mark.parametrize(("host", "stored"), [("127.0.0.1", "127.0.0.1"), ("localhost", "localhost"), ("::1", "[::1]")])
+def test_only_an_ipv6_address_keeps_its_brackets(host, stored):
+    assert base_url(f"http://[{host}]:7201") == f"http://{stored}:7201"

@@ -12,6 +12,7 @@ from outlast.coordinator.ledger.found_sagas import found_saga
 from outlast.coordinator.protocol.invariants import check
 from outlast.coordinator.protocol.registry import owed_branches
 from outlast.coordinator.protocol.transaction import Decision, StepKind, VoteKind
+from outlast.coordinator.reading.json_text import text_to_hash
 from outlast.coordinator.restore.reconcile import ParticipantRecords, RecordedStep
 from outlast.coordinator.restore.reconcile_sagas import decide_unseen_saga
 from outlast.participants.sqlite import SqliteManager
@@ -188,3 +189,26 @@ def test_the_abort_of_a_rebuilt_saga_is_a_hazard_if_a_lost_approval_may_have_com
 
 def test_a_refused_step_that_follows_an_approval_is_still_cleaned_up():
     assert owed_branches(rebuilt(("done", "started", "refusing"))) == {"book"}
+
+
+@pytest.mark.slow
+async def test_a_result_that_an_older_version_stored_as_invalid_json_is_repaired(tmp_path, monkeypatch):
+    monkeypatch.setattr("outlast.coordinator.http.parsing.requests.json_sorted", text_to_hash)  # as in 0.2.0
+    office = Office(tmp_path)
+    async with Life(office) as life:
+        await life.register()
+        steps = [step("approval", waits=True), step("review", waits=True)]
+        saga = {"protocol": "saga", "wait": "none", "timeout_s": 3600, "branches": steps}
+        gid = (await life.node.call("POST", "/v1/transactions", saga)).json["gid"]
+        await until_started(life, gid, "approval")
+        body = b'{"result": ["1.]", 12345678901234567.00]}'
+        await life.node.call("POST", f"/v1/transactions/{gid}/branches/approval/complete", raw=body)
+        assert life.node.node.ledger.get(gid).branches[0].result == b'["1.]",12345678901234567.]'
+        await life.backup()
+    async with Life(Office(tmp_path, office.copy)) as life:
+        await life.restore()
+        await life.register()
+        assert b'["1.]",12345678901234567.0]' in (await life.node.call("GET", "/v1/transactions")).raw
+        await answer(life, gid, "review", {"refused": "no"})
+        await ended(life, gid)
+    assert office.work() == set()

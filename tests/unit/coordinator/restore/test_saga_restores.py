@@ -13,7 +13,7 @@ import pytest
 
 from outlast.coordinator.ledger.found_sagas import caught_up, found_saga
 from outlast.coordinator.protocol import saga as saga_rules
-from outlast.coordinator.protocol.entries import Begun, BranchPlan, BranchVote, Header, Progressed, Reconciled
+from outlast.coordinator.protocol.entries import Begun, BranchPlan, BranchVote, Closing, Header, Progressed, Reconciled
 from outlast.coordinator.protocol.invariants import check, check_owed
 from outlast.coordinator.protocol.messages import Do, Done, Refused, Stamp, Started, Undo
 from outlast.coordinator.protocol.saga import Saga, next_date
@@ -374,3 +374,10 @@ def test_a_completed_step_counts_as_done_in_a_saga_from_the_backup():
     txn = caught_up(copy, decide_saga(copy, told, frozenset()), header)
     assert txn.decision is ABORT
     assert [effect.message.branch for effect in RULES.owed(txn) if hasattr(effect, "message")] == ["c"]
+
+
+def test_a_restore_keeps_the_reason_of_a_closing_saga_as_older_nodes_do():
+    header, pivot = Header(epoch=1, at=100), BranchPlan(name="p", participant="p", payload=b"1", kind=PIVOT)
+    copy = RULES.evolve(None, Begun(gid=GID, protocol="saga", branches=(pivot,), timeout_ms=1000), header)
+    copy = RULES.evolve(copy, Closing(gid=GID, reason="timeout: p"), header)
+    assert caught_up(copy, Reconciled(gid=GID, decision=ABORT, reason="p is undone"), header).closing == "timeout: p"
