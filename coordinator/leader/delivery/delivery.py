@@ -81,6 +81,9 @@ _log = logging.getLogger(__name__)
 STUCK_TRIES: Final = 30
 """After this many attempts (about 40 s), a failing message no longer counts towards the participant's load."""
 
+MAX_ISOLATED: Final = 8
+"""If this many messages in a row crash a participant's handler, any further failure counts as an outage."""
+
 _SOON_S: Final = 0.005
 """The first pause before retrying a prepare that was still running when others in its batch were answered.
 
@@ -209,7 +212,9 @@ class Delivery:
     def wake(self, name: str) -> None:
         """Try the participant now if it is down, because there was a sign of life."""
         for channel in self.channels.of(name):
-            if channel.resting:
+            if channel.isolated:
+                channel.resume()
+            if channel.resting or channel.isolated:
                 self._probe(channel)
 
     def moved(self, participant: Participant) -> None:
@@ -326,7 +331,7 @@ class Delivery:
                         self._late(channel, batch, str(error), is_down=channel.answered == answered)
                         continue
                     is_garbled, sent = isinstance(error, Garbled), not isinstance(error, NotConnected)
-                    crashed = is_retry and sent and not is_garbled and await self._requests.is_up(channel.participant)
+                    crashed = is_retry and sent and not is_garbled and await self._crashes_handler(channel, batch)
                     if (is_garbled and batch[0].breaks_batches) or (crashed and len(batch) == 1):
                         self._broke_batch(channel, queue, batch[0], str(error))  # the others may be fine
                         continue
@@ -460,6 +465,15 @@ class Delivery:
         else:
             self._start_workers(channel, stragglers)
 
+    async def _crashes_handler(self, channel: Channel, batch: list[QueuedMessage]) -> bool:
+        """Whether to blame a failed request on its messages, and not on an outage. Counts each message blamed."""
+        is_new = not batch[0].breaks_batches
+        if (is_new and channel.isolated >= MAX_ISOLATED) or not await self._requests.is_up(channel.participant):
+            return False
+        if is_new and len(batch) == 1:
+            channel.isolated += 1
+        return True
+
     def _halve(self, channel: Channel, queue: Queue, batch: list[QueuedMessage], trouble: str) -> bool:
         """Halve the batch size to isolate the message that causes the failure. Returns False if it was alone already.
 
@@ -526,6 +540,7 @@ class Delivery:
         if channel.trouble is not None and (cause_of(channel.trouble) is None or any(map(_is_result, answers))):
             channel.trouble = None
         channel.answered += 1
+        channel.isolated = 0
         if channel.failures:
             channel.reset_failures()
             _log.info("participant %s is back", channel.participant.name)

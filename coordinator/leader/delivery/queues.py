@@ -162,6 +162,7 @@ class Channel:
     for_steps: the messages belong to sagas.
     messages: the newest message for each branch, whichever queue it is in.
     answered: how many requests have been answered.
+    isolated: how many messages were found to crash the participant's handler since the last answer.
     failures: consecutive failures. While there are any, one worker at a time probes the participant.
     last_logged: the last invalid answer that was written to the node's log, and when.
     holding: the branches that may hold locks: they were asked to prepare, and are not known to have finished.
@@ -176,6 +177,7 @@ class Channel:
     messages: dict[Key, QueuedMessage] = field(default_factory=dict)
     queues: Mapping[Phase, Queue] = field(default_factory=lambda: {phase: Queue(phase) for phase in Phase})
     answered: int = 0
+    isolated: int = 0
     failures: int = 0
     down_since: int | None = None
     down_timer: asyncio.TimerHandle | None = None

@@ -124,7 +124,7 @@ class ParticipantRequests:
         return list(map(self._read_item, batch, items))
 
     async def is_up(self, participant: Participant) -> bool:
-        """Whether the participant responds to a request that has no effect. Any status counts, even 404."""
+        """Whether the participant responds to a request that has no effect. An error status counts too."""
         try:
             await self.connections.request(
                 participant.url, "GET", "/healthz", {}, b"", most=self.limits.max_answer_bytes, timeout_s=_UP_WITHIN_S

@@ -2,8 +2,12 @@
 
 import pytest
 
+from outlast.coordinator.leader.delivery.backoff import Backoff
+from outlast.coordinator.leader.delivery.delivery import MAX_ISOLATED
 from tests.support.participants import honest
 from tests.support.waiting import eventually
+
+SAGA = {"protocol": "saga", "branches": [{"participant": "shop"}], "wait": "none", "timeout_s": 300}
 
 
 @pytest.mark.parametrize("batch", [False, True])
@@ -34,12 +38,28 @@ async def test_other_transactions_overtake_messages_that_crash_the_handler(node,
 
 async def test_an_outage_behind_a_tcp_proxy_is_probed_with_one_step_only(node, scripted):
     """A step that was never sent needs no compensation, so its saga's other compensations need not wait."""
-    saga = {"protocol": "saga", "branches": [{"participant": "shop"}], "wait": "none", "timeout_s": 300}
     scripted.rule = lambda _: None
     await node.register("shop", scripted.url)
-    await node.call("POST", "/v1/transactions", saga)
+    await node.call("POST", "/v1/transactions", SAGA)
     await eventually(lambda: scripted.calls().count("do") >= 2)
-    later = (await node.call("POST", "/v1/transactions", saga)).json["gid"]
+    later = (await node.call("POST", "/v1/transactions", SAGA)).json["gid"]
     scripted.heard.clear()
     await eventually(lambda: scripted.calls().count("do") >= 3)
     assert later not in {heard.body.get("gid") for heard in scripted.heard}
+
+
+@pytest.mark.parametrize("count", [1, 2 * MAX_ISOLATED])
+async def test_a_handler_that_crashes_on_every_message_counts_as_down_and_recovers(node, scripted, monkeypatch, count):
+    monkeypatch.setattr(Backoff, "of_step_s", lambda *_: 3600)
+    scripted.rule, scripted.passes_health_check = lambda _: None, True
+    await node.register("shop", scripted.url)
+    for _ in range(count):
+        await node.call("POST", "/v1/transactions", SAGA)
+    delivery = node.node.driver.delivery
+    await eventually(scripted.calls)
+    channel = delivery.channels.steps["shop"]
+    await eventually(lambda: channel.isolated == count or (channel.isolated >= MAX_ISOLATED and channel.resting))
+    assert channel.isolated == min(count, MAX_ISOLATED)
+    scripted.rule = honest
+    delivery.wake("shop")
+    await eventually(lambda: not node.node.ledger.unfinished)
