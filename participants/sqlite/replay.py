@@ -129,8 +129,8 @@ def with_deletes_first(db: apsw.Connection, tables: Mapping[str, Table], redo: b
     the old row by its key, finds the new row, and records an update of the key in addition to the insert of the new
     row. SQLite can apply neither. The corrected redo deletes the old row instead of updating it.
     """
-    with _builder() as gone, _builder() as others:
-        gone.schema(db, "main")
+    with _builder() as gone, _builder() as respelled, _builder() as others:
+        respelled.schema(db, "main")  # only this builder, because it rejects changes to a table that was altered
         for change in apsw.Changeset.iter(redo):
             table, old, new = tables.get(change.name.lower()), change.old, change.new
             if table is None or old is None or new is None:
@@ -143,8 +143,8 @@ def with_deletes_first(db: apsw.Connection, tables: Mapping[str, Table], redo: b
             row = row_of(db, table, key, [_value(old[at]) for at in key.columns])
             if row is None or any(_differs(told, there) for told, there in zip(old, row, strict=True)):
                 return redo  # the row is not as it was recorded, so the redo cannot be corrected
-            gone.add_delete(table.name, False, row)  # not by a trigger
-        return gone.output() + others.output()
+            respelled.add_delete(table.name, False, row)  # not by a trigger
+        return gone.output() + respelled.output() + others.output()
 
 
 @contextmanager

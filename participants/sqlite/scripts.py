@@ -29,8 +29,16 @@ IN_ANY_ORDER: Final = re.compile(
 )
 """Identifies a dump, whose rows may precede their parents. Foreign keys must be disabled before its transaction."""
 
-_DEFINITION: Final = re.compile(r"(?:CREATE|ALTER|DROP)\b", re.IGNORECASE)
+_DEFINITION: Final = re.compile(r"(?:CREATE|ALTER|DROP|PRAGMA\s+legacy_alter_table)\b", re.IGNORECASE)
 _REMOVAL: Final = re.compile(r"DROP\b|ALTER\b.*\bRENAME\s+TO\b", re.IGNORECASE | re.DOTALL)
+
+_LAST_OBJECTS: Final = (
+    "SELECT (SELECT ifnull(max(rowid), 0) FROM sqlite_schema), (SELECT ifnull(max(rowid), 0) FROM sqlite_temp_schema)"
+)
+_OBJECTS_AFTER: Final = (
+    "SELECT name, tbl_name FROM sqlite_schema WHERE rowid > ?"
+    " UNION ALL SELECT name, tbl_name FROM sqlite_temp_schema WHERE rowid > ?"
+)
 
 
 def run_first(db: apsw.Connection, script: str) -> None:
@@ -54,21 +62,22 @@ def run_script(db: apsw.Connection, script: str) -> None:
 
 
 def _surviving(definitions: list[tuple[int, str]]) -> list[tuple[int, str]]:
-    """The statements for the objects that exist at the end of a script, so that dropped ones do not come back."""
-    objects = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
+    """The statements whose objects exist at the end of a script, so that dropped or renamed ones do not come back."""
+    creators: dict[tuple[object, ...], int] = {}
     with closing(apsw.Connection(":memory:")) as scratch:
         scratch.execute(outbox.SCHEMA)  # a trigger may publish events
-        own = set(scratch.execute(objects))
-        lines: dict[str, int] = {}
-        for line, statement in definitions:
+        for position, (line, statement) in enumerate(definitions):
+            before = scratch.execute(_LAST_OBJECTS).get
             try:
                 _run(scratch, line, statement, may_exist=True)
             except apsw.Error as error:
                 _log.warning("objects that the schema drops may be recreated, as it fails on an empty file: %s", error)
                 return definitions
-            lines = {name: lines.get(name, line) for name, _ in scratch.execute(objects)}
-        left = [each for each in scratch.execute(objects) if each not in own]
-    return [(lines[name], sql) for name, sql in left if not _NOT_ITS_OWN.match(sql)]
+            # Any further new objects are SQLite's own, such as `sqlite_sequence`.
+            if created := scratch.execute(_OBJECTS_AFTER, before).fetchall():
+                creators[created[0]] = position
+        left = {creators.get(each) for each in scratch.execute(_OBJECTS_AFTER, (0, 0))}
+    return [definition for position, definition in enumerate(definitions) if position in left]
 
 
 def _statements(script: str) -> Iterator[tuple[int, str]]:

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager, closing
 import apsw
 import pytest
 
-from outlast.coordinator.protocol.messages import Prepared
+from outlast.coordinator.protocol.messages import Contradicted, Prepared
 from outlast.participants.sqlite import work
 from outlast.participants.sqlite.schema import as_stored, read_tables
 from outlast.participants.sqlite.scripts import run_first
@@ -109,3 +109,23 @@ def test_a_restart_creates_only_the_objects_that_survive_the_script(plain):
     run_first(plain, migrations + "CREATE INDEX added ON t(w);")
     names = plain.execute("SELECT name FROM sqlite_schema WHERE name NOT LIKE 'sqlite%'").get
     assert names == ["t", "added"]
+
+
+def test_a_script_with_a_drop_still_creates_temporary_objects_and_copies(plain):
+    script = "DROP TABLE IF EXISTS t; CREATE TABLE t(v); INSERT INTO t VALUES (7);"
+    run_first(plain, script)
+    run_first(plain, script + "CREATE TABLE copy AS SELECT v FROM t; CREATE TEMP VIEW shown AS SELECT v FROM copy;")
+    assert plain.execute("SELECT v FROM shown").get == 7
+
+
+def test_a_rename_that_has_not_run_creates_no_empty_table(plain):
+    run_first(plain, "CREATE TABLE t(v)")
+    run_first(plain, "CREATE TABLE t(v); ALTER TABLE t RENAME TO u")
+    assert plain.execute("SELECT name FROM sqlite_schema").fetchall() == [("t",)]
+
+
+async def test_a_delete_from_a_rebuilt_table_fails_only_its_own_commit(tmp_path):
+    async with started(tmp_path, CLAUSES) as bench:
+        vote = await bench.prepare("DELETE FROM seat")
+        bench.rows("DROP TABLE seat; CREATE TABLE seat(id INT, v INTEGER PRIMARY KEY)")
+        assert isinstance(await bench.commit(vote.gid), Contradicted)
