@@ -345,7 +345,7 @@ class Operations:
             )
         if undoable:
             operation.require(After.UNDO)
-        if undoable is not False or (refusable and operation.undo_refused):  # such a pivot is compensated too
+        if undoable is not False:
             operation.require_shared_defaults(arguments)
         return operation.call(arguments, refusable=refusable and not operation.hears)
 

@@ -204,17 +204,6 @@ def test_a_generated_default_that_the_compensation_needs_must_be_passed(operatio
     assert operations.call(payload()).run(object())[0]  # a two-phase commit runs no compensation
 
 
-def test_a_generated_default_of_a_pivot_must_be_passed_if_a_refusal_is_compensated(operations):
-    @operations.operation(undo_refused=True)
-    def pay(_branch, loan: str = Field(default_factory=lambda: str(uuid4()))): ...
-
-    @pay.undo
-    def refund(_branch, done, loan: str): ...
-
-    with pytest.raises(Refuse, match="pay needs loan"):
-        operations.call_step(payload(), undoable=False)
-
-
 def test_a_generated_default_of_a_reservation_must_be_passed_only_if_it_is_needed_later(operations):
     @operations.operation
     def pay(_branch, loan: str = Field(default_factory=lambda: str(uuid4()))):
