@@ -188,10 +188,8 @@ class Client:
         if tries > 1:
             request = plain_copy(request)  # another task or thread may change a payload between the attempts
         is_saga = request.get("protocol") == _SAGA
-        retained = None
-        if may_be_repeated and is_saga and first < tries and may_outlive_keys(request):
-            retained = await self._latest_retained(key, range(first, tries + 1), patience_s)
-        if retained is not None:
+        is_long = may_be_repeated and is_saga and first < tries and may_outlive_keys(request)
+        if is_long and (retained := await self._latest_retained(key, range(first, tries + 1), patience_s)):
             given_key, first = key_of_try(key, retained), retained
         begin_until_s = self._until(patience_s)
         until_s = begin_until_s + (_seconds(request.get("timeout_s", 0)) if wait != "none" else 0.0)
@@ -202,7 +200,7 @@ class Client:
             first > 1
             and txn.aborted
             and txn.retryable
-            and not await self._continues(key, given_key, post_until_s, is_retained=retained is not None)
+            and not await self._continues(key, given_key, post_until_s, is_long=is_long)
         ):
             key, first = given_key, 1
         for made in range(first, tries):
@@ -505,14 +503,14 @@ class Client:
             until_s += (txn.expires_at - txn.started_at).total_seconds()  # the node chose the timeout
         return replace(await self._follow(txn, wait, until_s), key=key)
 
-    async def _continues(self, original: str, key: str, until_s: float, *, is_retained: bool) -> bool:
+    async def _continues(self, original: str, key: str, until_s: float, *, is_long: bool) -> bool:
         """Whether `key` belongs to the series of attempts that began with `original`, rather than to one of its own.
 
         It has its own series if the caller chose a key that only looks derived, or if an older client has started one.
 
-        is_retained: `key` was found by `_latest_retained`, so `original` may have expired.
+        is_long: the saga may have outlived the key `original`, so that key need not exist.
         """
-        if not is_retained and await self._attempt(original, key, until_s) is None:
+        if not is_long and await self._attempt(original, key, until_s) is None:
             return False
         return await self._attempt(key_of_try(key, 2), key, until_s) is None
 
