@@ -12,11 +12,15 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from outlast.coordinator.ledger.backup_file import CopyBroken, CopyHeader, CopyReader
+from outlast.coordinator.ledger.ledger import Ledger
+from outlast.coordinator.ledger.record_codec import Newer
+from outlast.coordinator.reading.json_text import Malformed
 from outlast.participants.cli.argument_types import a_path
 
 from ..atomic_files import place
 from ..http_client import ApiResponse, Caller, NotConnected, Unreachable, Unverified
 from ..local.process import ProcessTrouble
+from ..replication.log import NeedsNewer
 from ..response_checks import reconciliation
 from .nodes import add_nodes, with_nodes
 from .options import a_count, an_amount, show_examples
@@ -47,6 +51,7 @@ def backup(arguments: argparse.Namespace) -> int:
     """Back up a running cluster, or verify a backup."""
     if arguments.verify:
         header, size = read_backup(arguments.file)
+        _require_restorable(arguments.file, header)
         _show(arguments, arguments.file, header, size)
         return OK
     if str(arguments.file) == "-":
@@ -123,13 +128,30 @@ def put_in_place(draft: Path, file: Path) -> None:
 
 
 def read_backup(file: Path) -> tuple[CopyHeader, int]:
-    """Verify a whole backup file, and return its header and size. Raises `ProcessTrouble`."""
+    """Verify the checksums of a backup file, and return its header and size. Raises `ProcessTrouble`."""
     reader = CopyReader()
     with _readable(file):
         for part in parts_of(file):
             reader.feed(part)
         header, _trailer = reader.end()
     return header, reader.size
+
+
+def _require_restorable(file: Path, header: CopyHeader) -> None:
+    """Validate a backup's contents as the nodes do during a restore. Raises `ProcessTrouble`."""
+    reader, ledger = CopyReader(), Ledger(header.cluster)
+    try:
+        with _readable(file):
+            for part in parts_of(file):
+                for piece in reader.feed(part):
+                    ledger.feed(piece, foreign=True)
+    except (Newer, NeedsNewer):
+        complain("warning: a newer version of Outlast made this backup, so only its checksums were verified", OK)
+        return
+    except Malformed as error:
+        raise ProcessTrouble(f"{file} cannot be restored, although its checksums are correct: {error}") from error
+    if not ledger.is_whole:
+        raise ProcessTrouble(f"{file} cannot be restored: some of its transactions are missing")
 
 
 @contextlib.contextmanager

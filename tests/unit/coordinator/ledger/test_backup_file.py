@@ -162,3 +162,22 @@ async def test_the_backup_command_keeps_only_complete_files(node, null, tmp_path
     nowhere = ["backup", str(tmp_path / "x"), "--url", "http://127.0.0.1:9"]
     assert await asyncio.to_thread(main, nowhere) == 1
     assert {each.name for each in tmp_path.iterdir()} == {"copy.outlast", "broken"}
+
+
+@pytest.mark.parametrize(
+    ("damage", "status", "message"),
+    [
+        (lambda pieces: [pieces[0].replace(b"http:", b"nope:"), *pieces[1:]], 1, "p has the invalid URL"),
+        (lambda pieces: pieces[:1], 1, "transactions are missing"),
+        (lambda pieces: [*pieces, msgpack.packb({"future": 1})], 0, "only its checksums were verified"),
+    ],
+    ids=["invalid", "incomplete", "newer"],
+)
+async def test_verify_checks_the_contents_as_a_restore_does(node, null, tmp_path, capsys, damage, status, message):
+    await node.register("p", null.url)
+    await node.submit("p")
+    header, pieces = read((await node.call("GET", "/v1/backup")).raw)
+    file = tmp_path / "copy.outlast"
+    file.write_bytes(b"".join(written(header, damage(pieces))))
+    assert main(["backup", "--verify", str(file)]) == status
+    assert message in capsys.readouterr().err
