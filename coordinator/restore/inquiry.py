@@ -231,6 +231,7 @@ class Inquiry:
             judged.append((gid, decide_unknown(gid, records, without, listed, is_fenced=self._fenced == lost.high)))
         judged += await self._sagas.judged(asked, sagas, unseen, told, without)
         progress = await self._carry_out(judged)
+        progress |= any(await asyncio.gather(*map(self._send_missed_decisions, asked.values(), views)))
         known = not self._undecided(lost) and self._sagas.over(asked, lost)
         quiet = known and all(
             name in without or (view.exhaustive and not view.prepared and not view.newer_epoch)
@@ -361,6 +362,31 @@ class Inquiry:
                     f'again with --above-epoch {epoch} ("Repeated restores" in `outlast help BACKUP`)'
                 )
         return view
+
+    async def _send_missed_decisions(self, participant: Participant, view: _View) -> bool:
+        """Send the logged decisions for prepared branches that the ledger lacks. Returns True if any was acknowledged.
+
+        A transaction that is not in the backup is decided as soon as one participant reports its outcome. The log entry
+        omits the branches of participants that were down at that time, so the driver sends them nothing.
+        """
+        missed = [
+            (txn.decision, gid, branch)
+            for gid, branches in view.prepared.items()
+            if (txn := self._ledger.get(gid)) is not None and txn.decision is not None and txn.protocol != SAGA
+            for branch in set(branches) - {known.name for known in txn.branches}
+        ]
+
+        async def send(decision: Decision, gid: str, branch: str) -> bool:
+            path = "/commit" if decision is Decision.COMMIT else "/abort"
+            message = {"gid": gid, "branch": branch, "epoch": self._ledger.epoch}
+            try:
+                await self.questions.tell(participant, path, message)
+            except NoAnswer as error:
+                view.trouble = view.trouble or str(error)
+                return False
+            return True
+
+        return any(await asyncio.gather(*(send(*each) for each in looked_at(missed, self.rounds, len(self._views)))))
 
     async def _fence(self, asked: dict[str, Participant], lost: LostRange) -> bool:
         """Tell all participants that the lost range is over. Returns True once every one has acknowledged that.

@@ -34,6 +34,7 @@ from .lost_results import with_lost_results
 from .questions import ListedBranch, NoAnswer, ParticipantQueries
 from .reconcile import Judgement, ParticipantRecords, Wait
 from .reconcile_sagas import decide_saga, decide_unseen_saga
+from .unusable_results import without_unusable_results
 
 RecordsByParticipant = Mapping[tuple[str, str], ParticipantRecords]
 """The answers by participant and gid; none where a participant did not answer."""
@@ -228,6 +229,8 @@ class SagaInquiry:
         if missing := tuple(name for name, each in zip(names, told, strict=True) if each is None):
             return txn.gid, Wait(names=missing)
         listed = {branch: row for each in told for branch, row in (each or {}).items() if branch in new}
+        if (rejudged := without_unusable_results(txn, answers, listed, without)) is not None:
+            return await self._judged(asked, txn, rejudged, without)
         votes = []
         most, limit = self._limits.saga_size_limit
         left = most - txn.bulk
