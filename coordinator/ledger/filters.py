@@ -72,13 +72,13 @@ class Filter:
             and self.protocol in (None, txn.protocol)
             and (self.since is None or at >= self.since)
             and (self.until is None or at < self.until)
-            and (self.participant is None or any(branch.participant == self.participant for branch in txn.branches))
+            and (self.participant is None or self.participant in _participants(txn))
             and (self.only_among is None or self.only_among >= _participants(txn))
             and (self.text is None or self._is_in(txn))
         )
 
     def _is_in(self, txn: Transaction) -> bool:
-        texts, values = [given(txn.key), txn.reason, txn.closing, *txn.covers], list[bytes | None]()
+        texts, values = [given(txn.key), txn.reason, txn.closing, *txn.covers, *txn.named], list[bytes | None]()
         for branch in txn.branches:
             texts += (branch.name, branch.participant, branch.reason, branch.note)
             values += (branch.payload, branch.result)

@@ -252,6 +252,11 @@ class LedgerState:
         }
         return sorted(self.kept | contradicted, reverse=True)
 
+    def needs_operator(self, gid: str) -> bool:
+        """Whether `heuristic` lists this transaction."""
+        parsed = self.own_gid(gid)
+        return parsed is not None and parsed.number in self.heuristic()
+
     def newest_first(self, after: str | None = None, since: int | None = None) -> Iterator[tuple[int, Row]]:
         """Iterate over the numbers and rows of the table and the history as they are now, older than gid `after`.
 

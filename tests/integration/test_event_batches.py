@@ -171,7 +171,7 @@ def test_a_batch_that_is_split_during_the_prompt_is_not_reported_as_handled(shop
     working = shop.manager.handle
     gid = stuck_batch(shop, monkeypatch)
     monkeypatch.setattr("outlast.cluster.commands.tx.give_up.objection", confirm_late)
-    assert "1 split into single events" in shop.run("tx", "give-up", "--topic", "placed", status=1)
+    assert "3 split into single events" in shop.run("tx", "give-up", "--topic", "placed", status=1)
 
 
 def test_a_batch_whose_subscriber_does_not_answer_is_given_up_as_a_whole(shop, monkeypatch):
@@ -186,7 +186,7 @@ def test_a_batch_whose_subscriber_does_not_answer_is_given_up_as_a_whole(shop, m
     (todo,) = [each["todo"] for each in shop.json("doctor")["findings"] if each["code"] == "step_stuck"]
     assert "all 3 events of this batch" in todo
     assert "tx resolve" not in todo
-    shop.run("tx", "give-up", "--participant", "stock", "--topic", "placed", "--yes")
+    assert shop.run("tx", "give-up", "--participant", "stock", "--topic", "placed", "--yes").startswith("3 given up")
     assert shop.client.get(gid, wait="ended").committed
     assert [event["state"] for event in shop.json("flow", "b")["events"]] == ["resolved"]
 

@@ -56,12 +56,14 @@ async def apply_to_all(
     *,
     if_none: str,
     as_json: bool,
+    count_of: Callable[[str], int] = lambda _gid: 1,
 ) -> int:
     """Run `action` for each gid, several at a time, print the results, and return the exit status.
 
     action: returns a key of `results`, or raises `Refusal` or `Unreachable`.
     results: the description and exit status of each possible result. It must include `FAILURES`.
     if_none: the message to print if there are no gids.
+    count_of: how many items a gid stands for in the printed summary, such as the events of a batch.
     """
     ends = dict.fromkeys(gids, "unanswered")
     left = deque(ends)
@@ -92,7 +94,8 @@ async def apply_to_all(
             print_json(found)
         else:
             told = [
-                f"{len(found[result])} {description}" + ("" if status == OK else f": {some(found[result])}")
+                f"{sum(map(count_of, found[result]))} {description}"
+                + ("" if status == OK else f": {some(found[result])}")
                 for result, (description, status) in results.items()
                 if found[result]
             ]

@@ -139,8 +139,14 @@ async def _give_up_all(events: Mapping[str, dict[str, Any]], arguments: argparse
         transaction(await caller.anywhere("POST", path_to(gid, "/acknowledge"), within_s=EACH_WITHIN_S))
         return "given_up"
 
-    if_none = "no stuck event matches the filters"
-    status = await apply_to_all(events, give_up_one, _RESULTS, if_none=if_none, as_json=arguments.json)
+    status = await apply_to_all(
+        events,
+        give_up_one,
+        _RESULTS,
+        if_none="no stuck event matches the filters",
+        as_json=arguments.json,
+        count_of=lambda gid: len(event_keys_of(events[gid])),
+    )
     if events and status == OK and not arguments.json:
         print(_MORE_MAY_WAIT, file=sys.stderr)
     return status

@@ -328,6 +328,8 @@ class Transactions(RouteGroup):
         self._driver.after_restore.require_copy()
         self._requests.require_known_outcome(key)
         txn = self._ledger.holder(key)
+        if txn and page.heuristic and not self._ledger.needs_operator(txn.gid):
+            txn = None
         txn = txn and (self._ledger.from_past(txn.gid) or txn)
         row = self._row(txn, page) if txn and page.wanted.matches(self._ledger.time.shown(txn)) else None
         return in_json(_page([] if row is None else [row], None))

@@ -284,3 +284,11 @@ async def test_the_commit_succeeds_if_the_leader_changes_during_the_votes(three,
     scripted.cut()
     reply = await waiting
     assert (reply.status, reply.json["decision"]) == (200, "commit")
+
+
+@pytest.mark.parametrize(
+    ("query", "count"), [("participant=stock", 1), ("text=stock", 1), ("key=k", 1), ("key=k&heuristic=true", 0)]
+)
+async def test_listings_filter_a_transaction_that_has_only_named_its_participants(shop, query, count):
+    await begin(shop, "k")
+    assert len((await shop.call("GET", f"/v1/transactions?{query}")).json["transactions"]) == count
