@@ -11,10 +11,10 @@ from django.db.backends.sqlite3._functions import register as register_functions
 from django.db.backends.sqlite3.base import FORMAT_QMARK_REGEX
 
 from ..sqlite import dbapi
+from ..sqlite.branch import SqliteBranch
 from ..sqlite.manager import SqliteManager
 from ..sqlite.schema import GUARD_MESSAGE
 from ..sqlite.store import Store
-from ..sqlite.work import SqliteBranch
 from .driver import SAVEPOINT, Driver, Result
 
 _has_functions: Final[WeakSet[apsw.Connection]] = WeakSet()

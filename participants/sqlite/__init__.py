@@ -4,7 +4,8 @@
 |---|---|
 | `manager.py` | `SqliteManager`, which runs each batch of messages on the database's thread |
 | `store.py` | runs a batch of messages as one SQLite transaction |
-| `work.py` | runs operations, and records the changes of branches; defines `SqliteBranch` |
+| `work.py` | runs operations, and records the changes of branches |
+| `branch.py` | `SqliteBranch`, through which an operation runs SQL |
 | `savepoints.py` | the savepoints of `branch.transaction()` and of sessions |
 | `dbapi.py` | a DB-API connection on a branch, for SQLAlchemy and Django |
 | `numpy_values.py` | notices NumPy numbers that SQLite would store as BLOBs |

@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 import apsw
 
 if TYPE_CHECKING:
-    from .work import SqliteBranch
+    from .branch import SqliteBranch
 
 Parameters = Sequence[Any] | Mapping[str, Any]
 

@@ -15,9 +15,10 @@ from ..blockers import Blockers, branch_that_holds, refusal
 from ..manager import BranchId, Holder
 from ..operations import Refuse
 from ..records.branch_tables import Records
+from .branch import Blocked
 from .locks import Locks
 from .replay import replaying
-from .work import Blocked, Worker
+from .work import Worker
 
 _RUN_AGAIN: Final = 8
 """How many blocked statements of one batch are run again."""

@@ -61,10 +61,11 @@ from ..records.branch_tables import Records
 from ..records.errors import unavailable
 from ..records.file import AlreadyOpen, DatabaseLocation, lock_exclusively, unlock
 from ..rules.step import Sagas
+from .branch import SqliteBranch
 from .outbox import SqliteOutbox
 from .schema import SchemaUnfit
 from .store import Store
-from .work import SqliteBranch, SqliteSettings, TransactionLost
+from .work import SqliteSettings, TransactionLost
 
 __all__ = ["AlreadyOpen", "SchemaUnfit", "SqliteBranch", "SqliteManager", "SqliteSettings"]
 

@@ -25,7 +25,8 @@ from ..operations import After, Refuse, refused
 from ..records.step_tables import EndedSagas, StepTables
 from ..rules.branch import Horizon, observe
 from ..rules.step import StepRecord, StepState, StepWork, finish, receive, to_undo
-from .work import Blocked, Worker
+from .branch import Blocked
+from .work import Worker
 
 
 class StepRunner:

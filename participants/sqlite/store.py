@@ -50,6 +50,7 @@ from ..rules.branch import (
 )
 from ..rules.step import Sagas
 from . import outbox
+from .branch import Blocked
 from .holders import Holders
 from .locks import Locks
 from .replay import inserts_into, replay, replaying, with_deletes_first
@@ -61,7 +62,7 @@ from .schema import (
 )
 from .scripts import IN_ANY_ORDER, run_first, run_script
 from .step_runner import StepRunner
-from .work import Blocked, Effects, SqliteSettings, TransactionLost, Worker
+from .work import Effects, SqliteSettings, TransactionLost, Worker
 
 _log = logging.getLogger(__name__)
 

@@ -3,6 +3,7 @@
 import json
 import sys
 import time
+from contextlib import suppress
 
 import apsw
 
@@ -73,6 +74,12 @@ def around_savepoint(branch: SqliteBranch, statement: str) -> None:
 @operations.operation("open_if_missing")
 def open_account_if_missing(branch: SqliteBranch, name: str) -> None:
     branch.execute("INSERT INTO account VALUES (?, 0, NULL) ON CONFLICT DO NOTHING", (name,))
+
+
+@operations.operation
+def open_on_cursor(branch: SqliteBranch, method: str, bindings: list) -> None:
+    with suppress(apsw.ConstraintError):
+        getattr(branch.execute("SELECT 1 WHERE 0"), method)("INSERT INTO account VALUES (?, 0, NULL)", bindings)
 
 
 @operations.operation("open")

@@ -39,9 +39,9 @@ from outlast.participants.operations import Operations
 from outlast.participants.server.intake import Intake
 from outlast.participants.settings import ServerSettings
 from outlast.participants.sqlite import AlreadyOpen, SchemaUnfit, SqliteBranch, SqliteManager, SqliteSettings
+from outlast.participants.sqlite.branch import _warn_of_skipped_row
 from outlast.participants.sqlite.locks import _EXCLUDES, Mode
 from outlast.participants.sqlite.schema import Key, quoted
-from outlast.participants.sqlite.work import _warn_of_skipped_row
 from tests.support.waiting import eventually
 from tests.unit.participants.sqlite.bench import (
     SCHEMA,
@@ -218,6 +218,15 @@ async def test_an_operation_that_ignores_duplicates_does_not_succeed_on_a_locked
     for _ in ("new", "a real duplicate"):
         assert isinstance(await bench.do(op="open", name="dee", how="ignore"), Done)
         assert bench.balance("dee") == 0
+
+
+@pytest.mark.parametrize(("method", "bindings"), [("execute", ["dee"]), ("executemany", [["dee"]])])
+async def test_a_lock_error_that_is_caught_on_a_reused_cursor_is_noticed(bench, method, bindings):
+    first = await bench.prepare(op="open", name="dee")
+    assert (await bench.do(op="open_on_cursor", method=method, bindings=bindings)).reason.startswith("locked: account")
+    await bench.abort(first.gid)
+    assert isinstance(await bench.do(op="open_on_cursor", method=method, bindings=bindings), Done)
+    assert bench.balance("dee") == 0
 
 
 async def test_a_repeated_prepare_gets_the_recorded_refusal(bench):

@@ -1,0 +1,337 @@
+"""`SqliteBranch`, through which an operation reads and writes its SQLite database."""
+
+import logging
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final
+
+import apsw
+
+from ..blockers import LOCKED
+from ..calls.rollbacks import RollbackGuard
+from ..calls.running import used_too_late
+from ..calls.tracking import tracked
+from ..calls.write_recording import note_statement
+from ..events.event import Delay, Key, published
+from ..manager import BranchId
+from ..operations import Refuse
+from .locks import LockConflict, Locks, Mode, RowLock, WantedLocks
+from .numpy_values import adapt_numpy_values
+from .outbox import PUBLISH
+from .savepoints import Savepoints
+from .schema import GUARD_MESSAGE, Table, Value, as_stored, quoted
+from .watchdog import Watchdog
+
+if TYPE_CHECKING:
+    from sqlalchemy.orm import Session
+
+_log = logging.getLogger(__name__)
+
+_SETS_SEQUENCE: Final = re.compile(
+    r"\b(?:UPDATE(?:\s+OR\s+\w+)?|INTO|DELETE\s+FROM)\W+(?:main\W+)?sqlite_sequence\b", re.IGNORECASE
+)
+_NOT_CODE: Final = re.compile(r"'[^']*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
+"""Comments and string literals."""
+
+_NOTHING: Final = re.compile(r"(?>[\s;]+|--[^\n]*|/\*.*?(?:\*/|\Z))*+", re.DOTALL)
+"""Matches SQL that contains no statement, such as comments, of which the last may be unterminated.
+
+The groups are atomic, because backtracking would double the time with each comment.
+"""
+
+OPERATION_FLAGS: Final = apsw.SQLITE_PREPARE_PERSISTENT
+"""Compiled statements are cached by text and flags. Only statements of operations use this flag, so an operation never
+gets a statement that was compiled, and authorized, for the manager itself."""
+
+_Statement = tuple[str, Sequence[Value] | Mapping[str, Value]]
+
+
+class Blocked(Refuse):
+    """A branch was blocked by a lock on a row of `table`.
+
+    `holder` is the record id of the branch that holds the lock. It is None if a guard trigger stopped `statement`,
+    because triggers do not report the holder.
+    """
+
+    def __init__(self, table: str, *, holder: int | None = None, statement: _Statement = ("", ())) -> None:
+        super().__init__(f"{LOCKED}: {table}", retryable=True)
+        self.table, self.holder, self.statement = table, holder, statement
+
+
+@lru_cache(maxsize=256)  # once for each statement
+def _warn_of_skipped_row(table: str, sql: str) -> None:
+    _log.warning(
+        "an operation caught the error for a locked row of %s, and continued with another row: %s. If it is meant to "
+        "skip duplicates, write ON CONFLICT DO NOTHING instead, because the locked row may never be committed",
+        table,
+        sql,
+    )
+
+
+class SqliteBranch:
+    """The first argument of an operation: identifies the branch (`gid`, `branch`), and runs SQL on committed data."""
+
+    __slots__ = (
+        "_cursors",
+        "_db",
+        "_finished",
+        "_locks",
+        "_over",
+        "_savepoints",
+        "_several",
+        "_tables",
+        "_wanted",
+        "_watchdog",
+        "blocked",
+        "branch",
+        "gid",
+        "has_set_sequence",
+        "statement",
+    )
+
+    def __init__(
+        self,
+        key: BranchId,
+        db: apsw.Connection,
+        tables: Mapping[str, Table],
+        locks: Locks,
+        wanted: WantedLocks,
+        watchdog: Watchdog | None = None,
+    ) -> None:
+        self.gid, self.branch = key
+        self._db, self._tables, self._locks, self._wanted = db, tables, locks, wanted
+        self._cursors: list[apsw.Cursor] = []
+        self._several: list[apsw.Cursor] = []
+        """The cursors that may have been given several statements."""
+        self._finished = 0
+        """How many of the cursors `_finish_writes` has examined."""
+        self._over = False
+        self._watchdog = watchdog
+        self._savepoints: Savepoints | None = None
+        self.statement: _Statement = ("", ())
+        """The most recent statement."""
+        self.blocked: Blocked | None = None
+        """The refusal for a statement that met a locked row and has not succeeded since."""
+        self.has_set_sequence = False
+        """Whether a statement has changed SQLite's AUTOINCREMENT counters directly, which no changeset records."""
+
+    @property
+    def idempotency_key(self) -> str:
+        """A key that is the same for every retry of this branch. Pass it to external services that accept one."""
+        return BranchId(self.gid, self.branch).idempotency_key
+
+    def execute(self, sql: str, parameters: Sequence[Value] | Mapping[str, Value] = ()) -> Any:
+        """Runs SQL, and returns an iterator over its rows (tuples), which is valid until the operation returns.
+
+        If `sql` has several statements, those after a statement that returns rows run only once all of those rows have
+        been read. An operation that leaves any statement unexecuted is refused.
+        """
+        return self.execute_traced(sql, parameters, None)
+
+    def execute_traced(
+        self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: "apsw.ExecTracer | None"
+    ) -> Any:
+        """Like `execute`, for adapters. `trace` is called before each statement runs."""
+        cursor = _Cursor(self.live_connection())
+        cursor.branch = self
+        cursor.exec_trace = trace
+        self._cursors.append(cursor)
+        if ";" in sql.rstrip("; \n"):
+            self._several.append(cursor)
+        parameters = adapt_numpy_values(self, parameters)
+        if self._savepoints is not None:
+            note_statement(self, sql)
+        return cursor.execute(sql, parameters, prepare_flags=OPERATION_FLAGS)
+
+    def note_failure(self, error: apsw.ConstraintError) -> None:
+        """For cursors: remembers that `statement` met a locked row, in case the operation catches the error."""
+        if self.blocked is None and (table := locked_table(error)) is not None:
+            self.blocked = Blocked(table, statement=self.statement)
+
+    def note_success(self, sql: str) -> None:
+        """For cursors: records that `sql` has run without an error."""
+        if "sqlite_sequence" in sql.lower() and _SETS_SEQUENCE.search(_NOT_CODE.sub(" ", sql)) and self._db.changes():
+            self.has_set_sequence = True
+        if self.blocked is not None and self.blocked.statement[0] == sql:
+            # An operation may try another row instead, such as the next free seat. That looks the same as a loop that
+            # skips duplicates, which loses the locked row, so it is allowed but reported.
+            _warn_of_skipped_row(self.blocked.table, sql)
+            self.blocked = None
+
+    def one(self, sql: str, parameters: Sequence[Value] = ()) -> tuple[Any, ...] | None:
+        """Runs SQL, and returns the first row, or None if there is none."""
+        for row in self.execute(sql, parameters):
+            return tuple(row)
+        return None
+
+    def publish(self, topic: str, key: Key, data: dict[str, Any], *, after_s: Delay = 0.0) -> None:
+        """Publishes an event through the transactional outbox. The event exists if and only if this database
+        transaction commits.
+
+        key: the subject of the event, such as an order number or a UUID, which is published as text. Events with the
+            same key are delivered in the order of their transactions.
+        data: the arguments for the handlers that subscribe to `topic`.
+        after_s: the minimum delay before delivery, in seconds or as a `timedelta`. A negative delay counts as zero.
+        """
+        self.execute(PUBLISH, published(topic, key, data, after_s))
+
+    def transaction(self) -> AbstractContextManager[None]:
+        """Sets a savepoint. If the block raises, its statements and events are rolled back; the branch continues."""
+        return tracked(self, "branch.transaction", self._transaction())
+
+    @contextmanager
+    def _transaction(self) -> Iterator[None]:
+        name = self.savepoints.create()
+        guard = RollbackGuard(self, "branch.transaction")
+        position = guard.note_savepoint()
+        try:
+            yield
+        except BaseException:
+            guard.note_rollback(position)
+            self.savepoints.roll_back(name)
+            raise
+        finally:
+            guard.leave()
+        self.savepoints.release(name)
+
+    def session(self) -> "AbstractContextManager[Session]":
+        """Opens a SQLAlchemy session in this transaction. The block ends with a flush, or a rollback if it raises."""
+        from ..sqlalchemy.on_sqlite import session_on_sqlite
+        from .dbapi import Connection
+
+        return tracked(self, "branch.session", session_on_sqlite(self, Connection(self), self.savepoints))
+
+    @property
+    def savepoints(self) -> Savepoints:
+        """For adapters whose savepoints are not blocks."""
+        if self._savepoints is None:
+            self._savepoints = Savepoints(self._finish_writes)
+        return self._savepoints
+
+    def _finish_writes(self) -> apsw.Connection:
+        """Returns the connection, ready for a savepoint, which SQLite rejects while a RETURNING has unread rows.
+
+        Closing the cursor loses nothing but those rows: a statement makes all its changes before it returns the first.
+        """
+        db = self.live_connection()
+        for cursor in self._cursors[self._finished :]:
+            with suppress(apsw.CursorClosedError, apsw.ExecutionCompleteError):
+                if not cursor.is_readonly and cursor not in self._several:  # `require_all_run` checks those
+                    cursor.close()
+        self._finished = len(self._cursors)
+        return db
+
+    def live_connection(self) -> apsw.Connection:
+        """The connection, for adapters. Raises if the operation is over, or if its transaction has been rolled back."""
+        if self._over:
+            raise used_too_late(self)
+        if self._watchdog is not None and self._watchdog.has_fired:
+            raise RuntimeError("the operation is over: it has exceeded work_within_s, and was refused as too_slow")
+        if not self._db.in_transaction:  # a further statement would be committed at once
+            raise self._lost()
+        return self._db
+
+    @staticmethod
+    def _lost() -> BaseException:
+        """The error that is being handled, such as the one that has ended the transaction, or else a refusal."""
+        return sys.exception() or Refuse(
+            "failed_transaction: the operation continued after an error in its transaction"
+        )
+
+    def lock_shared(self, table: str, *key: Value) -> None:
+        """Prevents the row with primary key `key` from being changed, inserted or deleted until this transaction is
+        decided.
+
+        Use it for rows on which the operation bases a decision, but which it does not change. The branch then votes
+        prepared even if it changes nothing. A saga step commits immediately, so it only checks for a conflicting lock.
+        Raises a retryable `Refuse` if another prepared branch has changed the row.
+        """
+        known = self._tables.get(table.lower())
+        if known is None:
+            raise ValueError(f"there is no table {table} whose rows can be locked")
+        primary = known.keys[0]
+        if len(key) != len(primary.columns):
+            raise ValueError(f"the primary key of {known.name} has {len(primary.columns)} columns")
+        where = " AND ".join(f"{quoted(name)} = ?" for name in primary.column_names)
+        columns = ", ".join(map(quoted, primary.column_names))
+        # Lock the key as it is stored, because '1' and 1 may identify the same row.
+        stored = self.one(f"SELECT {columns} FROM main.{quoted(known.name)} WHERE {where}", key)  # noqa: S608  # quoted
+        text = primary.text(stored if stored is not None else as_stored(self.live_connection(), primary, key))
+        if text is None:
+            raise ValueError(f"the primary key of {known.name} is never NULL")
+        lock = RowLock(known.name, primary.name, text)
+        try:
+            self._locks.refuse_held(lock, Mode.SHARE)
+        except LockConflict as error:
+            raise Blocked(error.table, holder=error.holder) from error
+        self._wanted.modes.setdefault(lock, Mode.SHARE)
+
+    def require_all_run(self) -> None:
+        """Raises `Refuse` if some statements were not executed, so that partial work is not mistaken for success."""
+        for cursor in self._several:
+            try:
+                # Called before each statement from here on.
+                cursor.exec_trace = lambda _cursor, sql, _bindings: _NOTHING.fullmatch(sql) is not None
+                for _ in cursor:
+                    pass
+            except apsw.CursorClosedError:
+                pass  # the operation closed it, and got an error if statements were left
+            except apsw.ExecTraceAbort:
+                raise Refuse(
+                    "not_allowed: some statements did not run: statements after one that returns rows run only once "
+                    "all of those rows are read; execute them one by one"
+                ) from None
+        for cursor in self._cursors:
+            try:
+                cursor.close()
+            except apsw.IncompleteExecutionError:
+                # The operation has used the cursor that `execute` returned for more work, which stopped at a row.
+                raise Refuse(
+                    "not_allowed: some statements did not run: a cursor's executemany or execute stops at each row that"
+                    " it returns; read all rows, or call branch.execute for each statement"
+                ) from None
+
+    def end(self) -> None:
+        """Closes all cursors and forbids further SQL. An open cursor would prevent checkpoints."""
+        self._over = True
+        for cursor in self._cursors:
+            cursor.close(True)
+        # The cursors refer to this branch, and a reference cycle would keep both until the next garbage collection.
+        self._cursors, self._several = [], []
+
+
+class _Cursor(apsw.Cursor):
+    """Reports its statements to the branch, including those that an operation runs on the cursor itself."""
+
+    branch: SqliteBranch
+
+    def execute(self, statements: str, bindings: Any = None, **options: Any) -> apsw.Cursor:
+        self.branch.statement = statements, bindings
+        return self._run(super().execute, statements, bindings, options)
+
+    def executemany(self, statements: str, sequenceofbindings: Any, **options: Any) -> apsw.Cursor:
+        self.branch.statement = statements, ()
+        return self._run(super().executemany, statements, sequenceofbindings, options)
+
+    def _run(self, run: Callable[..., object], sql: str, bindings: Any, options: Mapping[str, Any]) -> apsw.Cursor:
+        try:
+            run(sql, bindings, **options)
+        except apsw.ConstraintError as error:
+            self.branch.note_failure(error)
+            raise
+        self.branch.note_success(sql)
+        return self
+
+
+def locked_table(error: BaseException | None) -> str | None:
+    """The table in which a guard has stopped a statement, if `error` was raised because of that."""
+    while error is not None:
+        if isinstance(error, apsw.ConstraintError):
+            _, found, table = str(error).partition(GUARD_MESSAGE)
+            if found:
+                return table
+        error = error.__context__
+    return None
