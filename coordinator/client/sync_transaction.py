@@ -6,8 +6,8 @@
 
 An `ApplicationTransaction` in the client's event loop talks to the cluster, so the block can end in the same ways as
 described in `transaction.py`. The database work runs in the caller's thread, and the branches are already prepared when
-the event loop learns that the block has exited. A thread cannot be cancelled, so the databases enforce the deadline,
-and the thread's next statement after the deadline fails.
+the event loop learns that the block has exited. A thread cannot be cancelled, so the databases end a branch that
+stalls beyond the deadline. A thread that keeps running short statements may notice the deadline only when it prepares.
 """
 
 import asyncio
@@ -62,6 +62,8 @@ class SyncTransaction:
         self._works: list[Any] = []
         """The branches that have not been told the outcome, in the order in which their blocks ended."""
         self._participants: set[str] = set()
+        self._rejected: dict[str, Exception] = {}
+        """The error for each participant whose source was rejected, until the block enlists another source for it."""
         self._unentered = UnenteredBlocks("with")
         self._unfinished = 0
         """The number of `enlist` blocks that are still open or exited with an exception."""
@@ -102,7 +104,12 @@ class SyncTransaction:
     def _enlisted(self, name: str, participant: str, source: Any, schema: str, isolation: str | None) -> Iterator[Any]:
         self._unentered.entered(name)
         self._check_thread()
-        work = sync_work_on(source, schema, isolation)
+        try:
+            work = sync_work_on(source, schema, isolation)
+        except Exception as error:
+            self._rejected[participant] = error
+            raise
+        self._rejected.pop(participant, None)
         # Switching threads is expensive. Without a request, the event loop's part never suspends, and can run here.
         run = run_now if self._transaction.is_announced(participant, name) else self._wait_for
         with in_loop(run, self._transaction.enlist(participant, self._seen, branch=name)):
@@ -131,6 +138,10 @@ class SyncTransaction:
             )
         if self._unfinished:
             self.roll_back()  # the event loop knows the cause, and aborts
+            return
+        if self._rejected:
+            self._seen.failure = next(iter(self._rejected.values()))
+            self.roll_back()
             return
         try:
             # A flush hook of one branch may still write to another, so none is prepared before all are flushed.

@@ -93,6 +93,8 @@ class Postgres:
     async def _begin(self, gid: str, branch: str, left_s: Callable[[], float] | None, *also: str) -> "PostgresWork":
         marker = marker_statement(gid, branch, schema=self._schema)
         pool = self._source if isinstance(self._source, asyncpg.Pool) else None
+        if pool is None and self._source.is_closed():
+            raise ValueError("the connection is closed; enlist an open connection, or a pool")
         if pool is None and self._source.is_in_transaction():
             raise ValueError("the connection is already in a transaction; enlist an idle connection, or a pool")
         connection = self._source if pool is None else await pool.acquire()
@@ -168,7 +170,9 @@ class PostgresWork(Enlisted):
         self._statement = statement
         self._timeouts_ms = timeouts_ms
         self._deferred: list[str] = []
-        self._prepared = self._has_tried_to_prepare = False
+        self._has_tried_to_prepare = False
+        self._was_ended_by_prepare = False
+        """PREPARE TRANSACTION ends the transaction, even if it fails."""
 
     @property
     def is_connected(self) -> bool:
@@ -207,17 +211,18 @@ class PostgresWork(Enlisted):
             if _ENDED in str(error):
                 raise _ended_early() from None
             explain_missing_tables(error)
-            raise  # the server has rolled the transaction back
+            self._was_ended_by_prepare = self.is_connected and not self.connection.is_in_transaction()
+            raise
         except BaseException:
             # The outcome is not known here. The server must not go on with the work when no client waits for it.
             self.connection.terminate()
             raise
-        self._prepared = True
+        self._was_ended_by_prepare = True
 
     async def _end(self) -> None:
         if not self.is_connected:
             return
-        if self._prepared:
+        if self._was_ended_by_prepare:
             # asyncpg does not know that PREPARE TRANSACTION has ended its transaction. Telling it so with a COMMIT
             # would cost a round trip.
             _unwrapped(self.connection)._top_xact = None  # noqa: SLF001

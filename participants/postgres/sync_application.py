@@ -46,7 +46,10 @@ class SyncPostgres(SyncEnlisted):
     def _prepare(self) -> None:
         was_ended, self._is_open = self._was_ended(), False
         if was_ended:
-            raise RuntimeError(ENDED_IN_BLOCK)
+            raise RuntimeError(
+                f"{ENDED_IN_BLOCK}. Changing application_name causes this error too, because Outlast uses that setting "
+                "to recognize the branch"
+            )
         if self._driver.info.parameter_status("application_name") != self._name:
             raise RuntimeError(
                 "the branch's transaction was ended within its block, or a statement in it failed: to go on after an "

@@ -65,7 +65,8 @@ class SqlAlchemy:
                     options["isolation"] = adapted.isolation_level
                 await bind.execution_options(isolation_level="AUTOCOMMIT")  # the driver begins and ends the transaction
             source = self._source_of(adapted.driver_connection, **options)
-            if bind.dialect.driver == "asyncpg" and left_s is not None:
+            # The SQL of a `begin` listener must precede the first savepoint, or `session.rollback()` would undo it.
+            if bind.dialect.driver == "asyncpg" and left_s is not None and not bind.sync_connection.dispatch.begin:
                 self._work = await source.begin_within(gid, branch, left_s, SET_FIRST_SAVEPOINT)
                 use_first_savepoint(bind.sync_connection, self._work.defer)
             else:

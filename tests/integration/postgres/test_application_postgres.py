@@ -186,6 +186,24 @@ class TestPostgres(ApplicationContract):
         finally:
             await manager.close()
 
+    async def test_a_connection_stays_usable_after_its_prepare_has_failed(self, bank, client):
+        connection = await asyncpg.connect(bank.dsn)
+        try:
+            await connection.execute("CREATE TABLE seat(number int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
+            with pytest.raises(TransactionAborted, match="UniqueViolation"):
+                async with client.transaction() as tx, tx.enlist("bank", connection):
+                    await connection.execute("INSERT INTO seat VALUES (1), (1)")
+            async with connection.transaction():
+                await connection.execute("INSERT INTO seat VALUES (1)")
+            async with client.transaction(wait="ended") as tx, tx.enlist("bank", connection):
+                await connection.execute("INSERT INTO seat VALUES (2)")
+            assert await connection.fetchval("SELECT count(*) FROM seat") == 2
+        finally:
+            await connection.close()
+        with pytest.raises(ValueError, match="the connection is closed"):
+            async with client.transaction() as tx, tx.enlist("bank", connection):
+                pass
+
     @pytest.mark.processes
     async def test_application_transactions_survive_leader_kills(self, bank: Bank, gate: Gate, tmp_path: Any) -> None:
         """A leader is killed while the application works, and the next one between the seal and the decision."""

@@ -432,3 +432,17 @@ async def test_enlist_fails_if_the_given_schema_lacks_the_participants_tables(
     with pytest.raises((TransactionAborted, TypeError), match=r"elsewhere\.outlast_|schema"):
         async with client.transaction() as tx, tx.enlist("bank", engine, schema="elsewhere"):
             pass
+
+
+@pytest.mark.parametrize("bank", ["postgres"], indirect=True)
+async def test_the_settings_of_a_begin_listener_survive_a_rollback(bank, client, engine):
+    async def tenant_after_rollback(session):
+        await session.get_one(Account, "ann")
+        await session.rollback()
+        return await session.scalar(text("SHOW app.tenant"))
+
+    event.listen(engine.sync_engine, "begin", lambda each: each.exec_driver_sql("SET LOCAL app.tenant = 'acme'"))
+    async with AsyncSession(engine) as session:
+        assert await tenant_after_rollback(session) == "acme"
+    async with client.transaction() as tx, tx.enlist("bank", engine) as session:
+        assert await tenant_after_rollback(session) == "acme"

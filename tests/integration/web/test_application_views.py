@@ -442,6 +442,25 @@ async def test_misuse_raises_clear_errors(shop: Shop) -> None:
         shop.client.transaction()
 
 
+@pytest.mark.parametrize(("retries", "orders"), [(False, []), (True, [1])])
+async def test_a_rejected_source_aborts_unless_the_participant_is_enlisted_again(shop, retries, orders):
+    def view():
+        with shop.engine() as engine, Session(engine) as busy, suppress(TransactionAborted):
+            busy.get_one(Stock, "tea")
+            with shop.client.transaction() as tx:
+                with tx.enlist("shop", connection):
+                    Order.objects.create(number=1)
+                with pytest.raises(ValueError, match="already in a transaction"), tx.enlist("shop", busy, branch="b"):
+                    pass
+                if retries:
+                    busy.rollback()
+                    with tx.enlist("shop", busy, branch="b"):
+                        pass
+        assert (tx.result.committed, shop.orders) == (retries, orders)
+
+    await in_thread(view)
+
+
 async def test_hooks_run_outside_of_all_transactions_and_survive_another_branchs_hook(shop: Shop) -> None:
     ran: list[Any] = []
 
