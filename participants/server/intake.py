@@ -294,6 +294,8 @@ class Intake:
         if may_work:
             limit = most if self._limits_work is None else self._limits_work.work_limit
             self._add_work(batch, min(most - len(batch), limit), kept)
+        if kept and not batch and not self._new:
+            return self._next_batch()  # the only place was kept for work that had expired
         self._batches += bool(batch)
         self._at_work += _has_work(batch)
         return batch

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from outlast.coordinator.protocol.messages import Abort, Acked, Commit, Pending, Prepare, Prepared, Refused
+from outlast.coordinator.protocol.messages import Abort, Acked, Commit, Pending, Prepare, Prepared, Refused, Undo
 from outlast.participants.null import NullManager
 from tests.support.clocks import time_by_turns
 from tests.unit.participants.server.intakes import DEADLINE_S, Still, new_intake, say, standing_still, told, until
@@ -76,6 +76,14 @@ async def test_a_stream_of_decisions_does_not_starve_a_prepare():
     at = next(at for at, batch in enumerate(manager.batches) if "prepare 1" in batch)
     assert at >= 8, "decisions went first for a long time"
     assert len(manager.batches[at]) == 2, "and one of them went along"
+
+
+@pytest.mark.parametrize("call", [Abort, Undo])
+async def test_the_queue_drains_after_an_expired_prepare_was_given_the_only_place(call):
+    intake = new_intake(Still(batch_limit=1))
+    others = [say(intake, call, number) for number in range(1, 21)]
+    assert await told(say(intake, Prepare, 99, deadline_ms=0)) == [Pending]
+    assert set(await told(*others)) == {Acked}
 
 
 # ------------------------------------------------------------------------------------------------ what does not run
@@ -254,6 +262,19 @@ async def test_a_failing_confirm_is_retried_with_backoff(monkeypatch):
     passed_s += 60.0
     assert await told(say(intake, Commit, 1), say(intake, Commit, 1)) == [Acked, Acked]
     await intake.stop()
+
+
+async def test_the_backoff_does_not_overflow_after_1024_failures(monkeypatch):
+    manager, now_s = Fails(), 0.0
+    intake = new_intake(manager)
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
+        for tries in range(1, 1101):
+            now_s += 60.0
+            assert await say(intake, Commit, 1) == Pending(gid="shop-1-1", branch="b", reason=f"broken {tries}")
+        now_s += 59.0
+        await say(intake, Commit, 1)
+    assert manager.tries == 1100
 
 
 async def test_a_confirm_that_waits_for_a_lock_gets_no_backoff():
