@@ -12,7 +12,7 @@ Two rules let a participant recover after its manager has stalled, however long 
 - Messages that release locks go before those that take them. A batch is filled with commits, then aborts, then
   prepares. Prepares never use all of the manager's capacity, nor all of the server's: a decision that finds the queue
   full displaces the newest queued prepare. This starves no prepare, because a transaction has many prepares and one
-  decision. Callers that retry decisions needlessly are bounded too: see `_PASSED_OVER_LIMIT`.
+  decision. Decisions that are retried endlessly starve no other message either: see `_PASSED_OVER_LIMIT`.
 - A prepare that is no longer needed does not run. If its deadline has passed, it is answered `Pending`, which is not a
   vote and needs no record. If an abort of its branch arrives before it has started, it is refused as soon as the abort
   is recorded, like any prepare that comes after its abort.
@@ -73,8 +73,7 @@ _PER_BRANCH_LIMIT: Final = 16
 """The maximum number of queued messages about one branch. Only a caller that retries blindly causes more than a few."""
 
 _PASSED_OVER_LIMIT: Final = 16
-"""After this many consecutive batches that decisions have filled, the next batch includes the oldest waiting prepare.
-"""
+"""After this many consecutive batches without room for a queue, one place is kept for its oldest message."""
 
 _KEPT_FOR_DECISIONS: Final = 4
 """If a manager runs several batches at once, one in this many of its slots is kept free of prepares."""
@@ -103,8 +102,11 @@ class _Failing(NamedTuple):
     until: float
 
 
-_Queue = OrderedDict[BranchId, Outcome]
-"""Messages that may go to the manager, oldest first. A branch has at most one of them."""
+class _Queue(OrderedDict[BranchId, Outcome]):
+    """Messages that may go to the manager, oldest first. A branch has at most one of them."""
+
+    passed_over: int = 0
+    """Consecutive batches that had no room for any of these messages."""
 
 
 class Intake:
@@ -143,8 +145,6 @@ class Intake:
         self._workers: set[asyncio.Task[None]] = set()
         self._batches = self._at_work = 0
         """The number of running batches, and of those that contain more than decisions."""
-        self._passed_over = 0
-        """Consecutive batches that had no room for waiting new work."""
         self._tidy_at = 0.0
         self._waiting = self._working = 0
         self._worker_is_due = False
@@ -285,38 +285,39 @@ class Intake:
         if self._batches >= at_once:
             return []
         for_work = at_once - max(1, at_once // _KEPT_FOR_DECISIONS) if at_once > 1 else 1
-        may_work = self._at_work < for_work
-        kept = int(may_work and bool(self._new) and self._passed_over >= _PASSED_OVER_LIMIT)
+        queues = [self._commits, self._aborts]
+        if self._at_work < for_work:
+            queues += (self._undos, self._new)
+        starved = None
+        for queue in queues:
+            if queue and queue.passed_over >= _PASSED_OVER_LIMIT:
+                starved = queue
+                break
+        kept = int(starved is not None)
         batch: list[Outcome] = []
-        for queue in (self._commits, self._aborts):
-            while queue and len(batch) < most - kept:
-                batch.append(queue.popitem(last=False)[1])
-        if may_work:
-            limit = most if self._limits_work is None else self._limits_work.work_limit
-            self._add_work(batch, min(most - len(batch), limit), kept)
-        if kept and not batch and not self._new:
+        for queue in queues:
+            if queue is starved:
+                kept = 0
+            if queue is self._undos and self._limits_work is not None:  # the remaining queues run operations
+                most = min(most, len(batch) + self._limits_work.work_limit)
+            if queue:
+                self._fill(batch, queue, most - kept)
+        if not batch and starved is self._new and not self._new:
             return self._next_batch()  # the only place was kept for work that had expired
         self._batches += bool(batch)
         self._at_work += _has_work(batch)
         return batch
 
-    def _add_work(self, batch: list[Outcome], room: int, kept: int) -> None:
-        """Adds up to `room` messages other than decisions, with `kept` places reserved for new work."""
-        while self._undos and room > kept:
-            batch.append(self._undos.popitem(last=False)[1])
-            room -= 1
-        if not self._new:
-            return
-        self._passed_over = 0 if room else self._passed_over + 1
+    def _fill(self, batch: list[Outcome], queue: _Queue, size: int) -> None:
+        """Moves messages from `queue` until `batch` has that size, and drops those that have expired."""
+        queue.passed_over = 0 if len(batch) < size else queue.passed_over + 1
         now = self._loop.time()
-        while self._new and room:
-            outcome = next(iter(self._new.values()))
+        while queue and len(batch) < size:
+            outcome = queue.popitem(last=False)[1]
             if outcome.expires <= now:
                 self._drop(outcome)
             else:
-                del self._new[outcome.key]
                 batch.append(outcome)
-                room -= 1
 
     async def _answer(self, batch: Sequence[Outcome]) -> None:
         """Passes a batch to the manager, and delivers the answers to the waiting callers."""

@@ -86,6 +86,17 @@ async def test_the_queue_drains_after_an_expired_prepare_was_given_the_only_plac
     assert set(await told(*others)) == {Acked}
 
 
+@pytest.mark.parametrize(("batch_limit", "work_limit"), [(1, 1), (3, 1), (3, 3)])
+async def test_a_backlog_of_commits_starves_no_other_kind_of_message(batch_limit, work_limit):
+    manager = Still(batch_limit=batch_limit)
+    manager.work_limit = work_limit
+    intake = new_intake(manager)
+    commits = [say(intake, Commit, number) for number in range(100, 200)]
+    await told(*commits, say(intake, Abort, 1), say(intake, Undo, 2), say(intake, Prepare, 3))
+    assert [batch[-1] for batch in manager.batches[16:19]] == ["abort 1", "undo 2", "prepare 3"]
+    assert {len(batch) for batch in manager.batches[:-1]} == {batch_limit}
+
+
 # ------------------------------------------------------------------------------------------------ what does not run
 
 
