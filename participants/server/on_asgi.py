@@ -20,7 +20,12 @@ Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 def path_in(scope: Scope) -> str:
     """Returns the request's path relative to the point at which a framework has mounted this application."""
     path, root = str(scope["path"]), str(scope.get("root_path") or "").rstrip("/")
-    return path[len(root) :] if root and f"{path}/".startswith(f"{root}/") else path
+    # With `FastAPI(root_path=...)`, the root begins with a prefix that a proxy may have removed from the path.
+    proxy_prefix = str(scope.get("app_root_path") or "")
+    for prefix in (root, root.removeprefix(proxy_prefix)):
+        if f"{path}/".startswith(f"{prefix}/"):
+            return path[len(prefix) :]
+    return path
 
 
 async def answer(

@@ -265,6 +265,16 @@ async def test_a_client_certificate_for_the_application_does_not_replace_the_tok
                 assert response.status == status
 
 
+@pytest.mark.filterwarnings("ignore:The `root_path` parameter is deprecated")
+@pytest.mark.parametrize("prefix", ["", "/api"])
+async def test_a_participant_is_found_with_or_without_the_root_path_of_fastapi(prefix):
+    participant = MountedParticipant(NullManager())
+    app = FastAPI(lifespan=participant.lifespan, root_path="/api")
+    app.mount("/outlast", participant.asgi())
+    async with on_uvicorn(app) as url:
+        assert await status_of(f"{url}{prefix}/outlast/branches") == 200
+
+
 async def test_a_participant_can_be_mounted_in_an_aiohttp_subapplication():
     participant = MountedParticipant(NullManager())
     part, whole = web.Application(), web.Application()
