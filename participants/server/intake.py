@@ -51,6 +51,7 @@ from outlast.coordinator.protocol.messages import (
     Refused,
     Request,
     Started,
+    StepRequest,
     Undo,
 )
 from outlast.coordinator.protocol.record import replace
@@ -60,6 +61,7 @@ from ..manager import BranchId, CallsOff, Envelope, LimitsWork, ResourceManager,
 from ..rules.branch import ABORTED_REASON
 from ..rules.step import UNDONE_REASON
 from ..settings import ServerSettings
+from .late_failures import LateFailures
 from .outcomes import Outcome
 
 _log = logging.getLogger(__name__)
@@ -142,6 +144,7 @@ class Intake:
         }
         """The queue for each message type. Work in `_new` is dropped after its deadline, or when it is cancelled."""
         self._failing: dict[BranchId, _Failing] = {}
+        self._late = LateFailures()
         self._workers: set[asyncio.Task[None]] = set()
         self._batches = self._at_work = 0
         """The number of running batches, and of those that contain more than decisions."""
@@ -188,6 +191,9 @@ class Intake:
         failing = self._failing.get(key) if self._failing and not at_once and kind in _DECISIONS else None
         if failing is not None and self._loop.time() < failing.until:
             outcome.tell(failing.answer)
+            return outcome
+        if key in self._late.by_branch and (failure := self._late.take(envelope, self._loop.time())) is not None:
+            outcome.tell(failure)
             return outcome
         if others and (called_off := _CALLS_OFF.get(kind)) is not None:
             self._call_off(key, called_off, outcome)
@@ -332,6 +338,8 @@ class Intake:
                 self._heard(outcome.envelope, answer)
                 if (self._failing or type(answer) is Pending) and type(outcome.envelope.message) in _DECISIONS:
                     self._decided(outcome.key, answer)
+                elif type(answer) is Pending and _is_late_failure(outcome, answer):
+                    self._late.keep(outcome.envelope, answer, self._loop.time())
                 if type(answer) is Contradicted:
                     _log_missing_record(outcome.envelope.message, answer)
                 outcome.tell(answer)
@@ -408,6 +416,11 @@ def _same(under_way: Envelope, arriving: Envelope) -> bool:
     The epochs must be equal: the manager must record a newer epoch, and must reject a prepare from an older one.
     """
     return type(under_way.message) is type(arriving.message) and under_way.stamp.epoch == arriving.stamp.epoch
+
+
+def _is_late_failure(outcome: Outcome, answer: Pending) -> bool:
+    """Whether a message about a saga step has failed after all its callers stopped waiting."""
+    return answer.reason is not None and not outcome.then and isinstance(outcome.envelope.message, StepRequest)
 
 
 def _log_missing_record(message: Request, answer: Contradicted) -> None:

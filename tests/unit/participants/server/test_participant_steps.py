@@ -421,3 +421,42 @@ async def test_a_per_branch_manager_prunes_steps_of_ended_sagas_in_batches(tmp_p
     assert isinstance(await send(do(3, cents=1)), Done)
     assert again.calls == [], "it was on record"
     await till.close()
+
+
+# ----------------------------------------------------------------------------------------------- late failures
+
+
+class FailingSteps(Gated):
+    """Fails every message, with the number of the attempt as the reason."""
+
+    async def handle(self, batch):
+        answers = await super().handle(batch)
+        return [Pending(gid=each.gid, branch="b", reason=f"attempt {len(self.batches)}") for each in answers]
+
+
+@pytest.mark.parametrize("message", [do(), undo(), halt()])
+async def test_a_failure_after_the_response_is_reported_to_the_next_retry_only(message):
+    manager = FailingSteps()
+    gate = manager.hold()
+    async with serving(manager, answer_within_s=0.02) as caller:
+        for attempt in (1, 2):
+            gate.clear()
+            assert (await caller.send(message)).reason is None
+            gate.set()
+            await caller.shows(waiting=0)
+            assert (await caller.send(message)).reason == f"attempt {attempt}"
+
+
+async def test_a_failure_that_its_caller_received_is_not_reported_again():
+    async with serving(FailingSteps()) as caller:
+        assert [(await caller.send(undo())).reason for _ in range(2)] == ["attempt 1", "attempt 2"]
+
+
+@pytest.mark.parametrize(("call", "epoch", "later_s"), [(Undo, 1, 0), (Do, 2, 0), (Do, 1, 60)])
+async def test_a_late_failure_answers_only_a_prompt_retry_of_the_same_message(monkeypatch, call, epoch, later_s):
+    intake, loop = new_intake(FailingSteps()), asyncio.get_running_loop()
+    say(intake, Do, 1)
+    await until(lambda: intake.waiting == 0)
+    real = loop.time
+    monkeypatch.setattr(loop, "time", lambda: real() + later_s)
+    assert (await say(intake, call, 1, epoch=epoch)).reason == "attempt 2"
