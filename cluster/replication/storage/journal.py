@@ -464,6 +464,10 @@ class DurableJournal:
             position = self._position
             self._batch_index = self._log.last
             size = self._unsynced_bytes
+        if taken and state.commit > self._segments.state.commit:
+            # A busy journal is never idle, and `outlast recover` reads only up to the stored commit index. The mark
+            # comes last, so that a torn write cannot keep it without the entries that it covers.
+            taken.append(records.mark(state.commit))
         # The batch is usually empty, which saves copying a list of thousands of records.
         self._batch = self._batch + taken if self._batch else taken
         self._batch_resets = self._batch_resets or resets

@@ -17,7 +17,7 @@
     vote      term 8 | has a vote 1 | vote         the node's term, and its vote in that term
     reset     count 4 | count x (index 8 | term 8 | length 4 | command)
                                                    atomically replaces the whole log with these entries
-    mark      commit 8                             proves that earlier records were synced; see below
+    mark      commit 8                             a lower bound for the commit index; see also below
 
 Integers are unsigned and little-endian. All checksums are CRC-32, seeded with the journal's id and the segment's
 sequence number, so a record verifies only in its own file. Records are numbered consecutively across the whole journal,
@@ -217,7 +217,7 @@ def reset(entries: Sequence[Entry]) -> Record:
 
 
 def mark(commit: int) -> Record:
-    """The record which proves that all earlier records are synced, and stores the commit index."""
+    """The record that stores the commit index. Like any record, it also proves that earlier batches were synced."""
     return RecordKind.MARK, _INDEX.pack(commit), b""
 
 

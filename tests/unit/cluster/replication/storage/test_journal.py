@@ -456,3 +456,13 @@ async def test_a_writer_that_has_nothing_to_do_rests() -> None:
     await asyncio.to_thread(rests.wait)
     pump.stop()
     assert rounds == 1000
+
+
+def test_a_journal_that_is_never_idle_stores_its_commit_index() -> None:
+    owner = Owner()
+    for index in range(1, 21):
+        owner.journal.append(b"x", index, 1)
+        owner.journal.note_commit(index - 1)
+        owner.pump.turn()
+    owner.disk.lose_power()
+    assert DurableJournal(owner.disk, SMALL).commit_index == 19
