@@ -26,6 +26,10 @@ acknowledgements from another term are ignored. So are acknowledgements of entri
 higher index again, so the leader never gets past a long tail of another leader's entries. *Fix:* the rejection names
 the first entry of the conflicting term.
 
+**Entries from before a follower's snapshot are rejected.** A follower can install one leader's snapshot while the next
+leader is sending it older entries. That leader would ignore the rejections as stale, and resend forever. *Fix:* the
+follower skips those entries. They are committed, so they match every later leader's.
+
 **Votes are counted with an integer.** A duplicated vote counts twice, so two nodes could lead the same term. *Fix:* the
 guard keeps the set of nodes that have voted in the term.
 
@@ -103,6 +107,8 @@ class MessageGuard:
                     f"entry {previous} is committed here in term {own_term}, "
                     f"but the leader of term {message['term']} has it in term {previous_term}"
                 )
+            if own_term is None and previous < min(view.commit_index, view.last_index):
+                return self._skip_compacted(message, view)
             if own_term is None:
                 return GuardVerdict(message=message)  # pysyncobj says where its log ends
             return GuardVerdict(
@@ -126,6 +132,15 @@ class MessageGuard:
             rest = {"prevLogIdx": previous, "prevLogTerm": previous_term, "entries": entries[held:]}
             return GuardVerdict(message=message | rest)
         return GuardVerdict(message=_heartbeat(message, previous), confirmed_index=previous)
+
+    def _skip_compacted(self, message: Message, view: LogView) -> GuardVerdict:
+        """Handle an `append_entries` whose previous entry has been replaced by this node's snapshot."""
+        entries = message["entries"]
+        for count, (_command, index, term) in enumerate(entries, start=1):
+            if view.term_at(index) is not None:
+                rest = {"prevLogIdx": index, "prevLogTerm": term, "entries": entries[count:]}
+                return self.append(message | rest, view)
+        return GuardVerdict(message=_heartbeat(message, view.commit_index), confirmed_index=view.commit_index)
 
     def counts_acknowledgement(self, message: Message, sender_term: int, view: LogView) -> bool:
         """Whether an acknowledgement (`next_node_idx`) refers to this leader's current log."""

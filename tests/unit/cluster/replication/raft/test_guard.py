@@ -201,3 +201,25 @@ def as_pysyncobj(
         assert answer is None
         answer = (False, verdict.wanted_index)
     return log, commit_index, answer
+
+
+class Compacted(View):
+    """A log whose entries before index 5 were replaced by a snapshot."""
+
+    def term_at(self, index: int) -> int | None:
+        return super().term_at(index) if index >= 5 else None
+
+
+@pytest.mark.parametrize("count", range(7))
+def test_entries_from_before_the_snapshot_are_skipped(count: int) -> None:
+    """The leader sends its next message only after the whole of this one is acknowledged."""
+    verdict = MessageGuard().append(append(2, 3, entries(3, *[3] * count)), Compacted([3] * 5, commit_index=6))
+    if count <= 4:
+        assert 2 + count <= verdict.confirmed_index <= 6
+    else:
+        assert verdict == GuardVerdict(message=append(6, 3, entries(7, *[3] * (count - 4))))
+
+
+def test_skipping_old_entries_confirms_no_uncommitted_tail() -> None:
+    verdict = MessageGuard().append(append(2, 3, commit_index=9), Compacted([3] * 8, commit_index=6))
+    assert (verdict.confirmed_index, verdict.message["commit_index"]) == (6, 6)
