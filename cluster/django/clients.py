@@ -122,7 +122,8 @@ def atomic(*aliases: str, **options: Any) -> Iterator[SyncTransaction]:
     options.setdefault("participants", list(dict.fromkeys(config.service.name for config in configs.values())))
     with _current().transaction(**options) as transaction, ExitStack() as branches:
         for alias, config in configs.items():
-            branches.enter_context(transaction.enlist(config.service.name, connections[alias], schema=config.schema))
+            schema = config.schema if connections[alias].vendor == "postgresql" else "public"
+            branches.enter_context(transaction.enlist(config.service.name, connections[alias], schema=schema))
         yield transaction
         for alias in configs:
             _leave_assumed_role(connections[alias])

@@ -91,13 +91,20 @@ def rehearse(call: TypedBranch[Any], **options: Any) -> None:
         raise ImproperlyConfigured(f"the service {call.participant} is not in OUTLAST['SERVICES']")
     service = services[call.participant]
     _require_test_database(service.using)
+    options.setdefault("left_alone", _left_alone(service))
     trials.rehearse(service.dsn(), service, call, **options)
 
 
 def trial(service: Service) -> AbstractContextManager[trials.Trial]:
     """Let a test run a service's operations in its test database. All changes are discarded when the block ends."""
     _require_test_database(service.using)
-    return trials.trial(service.dsn(), service)
+    return trials.trial(service.dsn(), service, left_alone=_left_alone(service))
+
+
+def _left_alone(service: Service) -> list[str]:
+    """The service's `LEAVE_ALONE` setting."""
+    configs = [config for config in service_configs() if config.service is service]
+    return [table for config in configs for table in config.options.get("LEAVE_ALONE", ())]
 
 
 def _require_test_database(alias: str) -> None:

@@ -90,13 +90,16 @@ class Trial:
 
 
 @contextmanager
-def trial(source: str | os.PathLike[str], operations: Operations, *, first_schema: str = "") -> Iterator[Trial]:
+def trial(
+    source: str | os.PathLike[str], operations: Operations, *, first_schema: str = "", left_alone: Collection[str] = ()
+) -> Iterator[Trial]:
     """Let a test run operations in a database. All changes are discarded when the block ends.
 
     source: an SQLite database file, a DSN, or a file that contains a DSN.
     first_schema: SQL that creates the tables if the SQLite database does not exist yet.
+    left_alone: tables that no operation changes, and that MariaDB therefore need not be able to roll back.
     """
-    with entered(aclosing(open_sandbox(source, operations, first_schema))) as (sandbox, wait):
+    with entered(aclosing(open_sandbox(source, operations, first_schema, left_alone))) as (sandbox, wait):
         wait(sandbox.begin())
         yield Trial(sandbox, wait)
 
@@ -104,10 +107,7 @@ def trial(source: str | os.PathLike[str], operations: Operations, *, first_schem
 def open_sandbox(
     source: str | os.PathLike[str], operations: Operations, first_schema: str = "", left_alone: Collection[str] = ()
 ) -> Sandbox:
-    """Open a sandbox on `source`, as in `trial`.
-
-    left_alone: tables that no operation changes, and that MariaDB therefore need not be able to roll back.
-    """
+    """Open a sandbox on `source`, as in `trial`."""
     dsn, file = os.fspath(source), Path(source)
     if isinstance(source, os.PathLike) or not ("://" in dsn or "=" in dsn):
         if not file.exists() or not 0 < file.stat().st_size < _LONGEST_DSN:
@@ -133,12 +133,13 @@ def rehearse(
     but_for: Collection[str] = (),
     may_leave: Collection[str] = (),
     first_schema: str = "",
+    left_alone: Collection[str] = (),
 ) -> None:
     """Run an operation and its compensation (or cancel), and raise `AssertionError` if any change is left behind.
 
     The pair is tested both alone and with other operations in between.
 
-    source, first_schema: see `trial`.
+    source, first_schema, left_alone: see `trial`.
     meanwhile: payloads to run between the operation and its compensation, each in a separate rehearsal. The default is
     the operation's own payload.
     but_for: columns that may differ, such as `updated_at`.
@@ -147,13 +148,13 @@ def rehearse(
     Exceptions from the operation, its compensation or its confirm propagate, including the operation's `Refuse`.
     Issues a `UserWarning` if the operation changes no row, because an empty compensation would then pass too.
     """
-    for each in (meanwhile, but_for, may_leave):
+    for each in (meanwhile, but_for, may_leave, left_alone):
         if isinstance(each, str | Mapping):
             raise TypeError(f"{each!r} must be in a list")
     __tracebackhide__ = True  # pytest shows the line of the test
     others = [json_of(each) for each in ([payload] if meanwhile is None else meanwhile)]
     try:
-        with entered(aclosing(open_sandbox(source, operations, first_schema))) as (sandbox, wait):
+        with entered(aclosing(open_sandbox(source, operations, first_schema, left_alone))) as (sandbox, wait):
             changed = wait(rehearse_in(sandbox, json_of(payload), others, but_for, may_leave))
     except WrongUndo as error:
         raise error.with_traceback(None) from error.__cause__  # hide Outlast's own frames

@@ -18,7 +18,7 @@ from .generator_exit import Cleanup, is_left_on_purpose, running_cleanup
 from .left_tasks import is_queue_worker
 from .running import RunningCall, call_of
 from .task_tree import AnyTask
-from .write_history import Block, Writes, entered_blocks
+from .write_history import Block, Writes
 from .write_recognition import Effect
 from .write_recording import run_write, running_blocks, task_of
 
@@ -72,9 +72,7 @@ class RollbackGuard:
 
     def enter(self) -> None:
         """From now on, the writes of the running code and of the tasks that it creates belong to the block."""
-        blocks = entered_blocks.get()
-        if self._block not in blocks:
-            entered_blocks.set((*(each for each in blocks if not each.is_left), self._block))
+        self._block.enter()
 
     def leave(self) -> None:
         """Call this when the block's body has ended."""

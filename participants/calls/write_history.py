@@ -6,6 +6,7 @@ A *block* is one `branch.transaction()` or `branch.session()`. See `rollbacks` f
 import math
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Final, NamedTuple, TypeAlias
 from weakref import WeakSet
 
@@ -18,6 +19,12 @@ class Block:
 
     is_left: bool = False
     workers: WeakSet[AnyTask] = field(default_factory=WeakSet)
+
+    def enter(self) -> None:
+        """From now on, the writes of the running code and of the tasks that it creates belong to this block."""
+        blocks = entered_blocks.get()
+        if self not in blocks:
+            entered_blocks.set((*(each for each in blocks if not each.is_left), self))
 
 
 Blocks: TypeAlias = tuple[Block, ...]
@@ -44,7 +51,7 @@ class Writes(NamedTuple):
 class WriteHistory:
     """The writes that a rollback to a savepoint could still undo, and those that a rollback has lost."""
 
-    __slots__ = ("_writes", "delegating", "position", "running")
+    __slots__ = ("_writes", "delegating", "has_own_loop", "position", "running")
 
     def __init__(self) -> None:
         self._writes: list[Writes] = []
@@ -52,6 +59,8 @@ class WriteHistory:
         """Grows with each savepoint and mark. Writes before the first savepoint need no record."""
         self.delegating: Blocks = ()
         """The blocks that have workers."""
+        self.has_own_loop = False
+        """Whether the call runs in a thread, and has started an event loop for an async function."""
         self.running: Writes | None = None
         """A statement whose task has not seen the result yet. Another task may already be able to roll it back."""
 
@@ -85,6 +94,10 @@ class WriteHistory:
         """Whether there are writes between two positions."""
         self.settle()
         return any(since <= each.position < before and each.loss is None for each in self._writes)
+
+    def since(self, position: int) -> list[Writes]:
+        """The writes since a position, newest first."""
+        return list(takewhile(lambda each: each.position >= position, reversed(self._writes)))
 
     def roll_back(self, position: int) -> list[Writes]:
         """Removes and returns the writes since the savepoint at `position`."""

@@ -63,6 +63,8 @@ def note_write(branch: object, *, is_certain: bool = True) -> None:
 
 def running_blocks(call: RunningCall) -> Blocks | None:
     """The blocks that the running code works for, or None if it may work for any."""
+    if call.history.has_own_loop and call is current_call.get():
+        return entered_blocks.get()  # `sync_to_async` gives each job the context of its task
     task = task_of(call)
     if task is None:  # a thread or a shared worker may be acting for any block
         return None

@@ -10,6 +10,7 @@ postgres_text  fetches rows through asyncpg in the text format that psycopg read
 on_mysql       the stand-in for mysqlclient and PyMySQL
 on_sqlite      the stand-in for `sqlite3`
 async_bridge   carries the statements of an async function from Django's thread to the event loop
+atomic_blocks  notices when an `atomic` block rolls back the work of another task
 left_work      waits for the tasks that a function leaves, and notices a missing `await`
 query_caches   defers the work of django-cachalot and django-cacheops until the commit
 tenants        runs commit hooks as the tenant of django-tenants that they belong to

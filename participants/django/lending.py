@@ -6,6 +6,7 @@ allowed, and `commit()` is forbidden.
 """
 
 import logging
+import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -17,6 +18,7 @@ from django.db.backends.signals import connection_created
 from ..calls.commit_hooks import after_commit
 from ..calls.outcomes import Refuse
 from .async_bridge import Bridge
+from .atomic_blocks import watch_atomic_blocks
 from .driver import Driver
 from .query_caches import CacheScope, full_invalidations, is_cache_hook
 from .tenants import UsedTenants, as_tenant, tenant_of
@@ -48,6 +50,7 @@ class Loan:
         own = connections.settings[alias]
         self._settings = {**own, "OPTIONS": {name: value for name, value in own["OPTIONS"].items() if name != "pool"}}
         self._async_branch, self._bridge = async_branch, bridge
+        self.is_on_sqlite = bridge is None
         self._driver: Driver | None = None
         self._own: Any = None
         self._caches: CacheScope | None = None
@@ -74,6 +77,11 @@ class Loan:
         driver.set_up()
         connection_created.send(sender=type(wrapper), connection=wrapper)
         driver.set_up_done()
+
+    def expect_tasks(self) -> None:
+        """Called before an async function runs, whose tasks may use the branch at the same time."""
+        assert self._driver is not None, "begin comes first"
+        watch_atomic_blocks(self._driver.wrapper)
 
     def finish(self) -> None:
         """Called when the function has returned. Raises an exception if its work must not be committed."""
@@ -132,8 +140,7 @@ class Loan:
 
     def _on_commit(self, func: Callable[[], object], robust: bool = False) -> None:  # as Django's
         assert self._driver is not None, "begin comes first"
-        if not callable(func):
-            raise TypeError(f"on_commit() needs a function, not {func!r}")
+        _require_callable(func)
         self._driver.pending.append(_Hook(as_tenant(self._alias, tenant_of(self._driver.wrapper), func), robust))
 
     def _on_default_commit(self, func: Callable[[], object], robust: bool = False) -> None:
@@ -142,9 +149,18 @@ class Loan:
         if is_cache_hook(func):
             type(default).on_commit(default, func)
         elif default.in_atomic_block:
-            type(default).on_commit(default, lambda: self._on_commit(func, robust))
+            # The hook is queued on both databases at once, so that a rollback on either one discards it.
+            _require_callable(func)
+            committed = threading.Event()
+            type(default).on_commit(default, committed.set)
+            self._on_commit(lambda: func() if committed.is_set() else None, robust)
         else:
             self._on_commit(func, robust)
+
+
+def _require_callable(func: object) -> None:
+    if not callable(func):
+        raise TypeError(f"on_commit() needs a function, not {func!r}")
 
 
 def recovery_hooks(alias: str) -> list[Callable[[], None]]:

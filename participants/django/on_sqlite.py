@@ -58,10 +58,15 @@ class SqliteDriver(Driver):
 
     def getlimit(self, category: int) -> int:
         """Returns one of SQLite's limits."""
-        return self._branch.live_connection().limit(category)
+        with self._branch.mutex:
+            return self._branch.live_connection().limit(category)
 
     def run(self, sql: Any, parameters: Any) -> Result:
         """Runs a statement, and converts its columns by their declared types."""
+        with self._branch.mutex:
+            return self._run(sql, parameters)
+
+    def _run(self, sql: Any, parameters: Any) -> Result:
         if (found := SAVEPOINT.fullmatch(sql)) is not None:
             self._savepoint(found[1], found[2])
             return Result()

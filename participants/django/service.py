@@ -13,6 +13,7 @@ with the record that makes it take effect exactly once. See docs/DJANGO.md.
 import inspect
 from collections.abc import Callable
 from functools import partial, wraps
+from types import MethodType
 from typing import Any, cast
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, async_to_sync, iscoroutinefunction, sync_to_async
@@ -90,6 +91,8 @@ def _without_atomic(function: Callable[..., Any], alias: str) -> Callable[..., A
         rebuilt = partial(_without_atomic(function.func, alias), *function.args, **function.keywords)
         vars(rebuilt).update(vars(function))
         return rebuilt
+    if isinstance(function, MethodType):
+        return MethodType(_without_atomic(function.__func__, alias), function.__self__)
     if getattr(function, "__code__", None) is not transaction.atomic(print).__code__:
         return function
     variables = inspect.getclosurevars(function).nonlocals
@@ -106,6 +109,8 @@ def _run(loan: Loan, call: Callable[[], Any]) -> Any:
         with in_service():
             value = call()
             if inspect.isawaitable(value):
+                if loan.is_on_sqlite:
+                    loan.expect_tasks()
                 value = async_to_sync(completed_on_own_loop)(value)
         loan.finish()
     except Exception as error:  # noqa: BLE001  # it is raised again
@@ -126,6 +131,7 @@ async def _run_async(alias: str, branch: object, call: Callable[[], Any]) -> Any
     token = SyncToAsync.thread_sensitive_context.set(context)
     try:
         await sync_to_async(loan.begin)()
+        loan.expect_tasks()
         with in_service():
             value = await thread.completed(call())
         await sync_to_async(loan.finish)()

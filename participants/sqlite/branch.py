@@ -3,6 +3,7 @@
 import logging
 import re
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import lru_cache
@@ -89,6 +90,7 @@ class SqliteBranch:
         "branch",
         "gid",
         "has_set_sequence",
+        "mutex",
         "statement",
     )
 
@@ -109,6 +111,8 @@ class SqliteBranch:
         self._finished = 0
         """How many of the cursors `_finish_writes` has examined."""
         self._over = False
+        self.mutex = threading.RLock()
+        """Held during a statement. An async Django function and its ORM queries run in different threads."""
         self._watchdog = watchdog
         self._savepoints: Savepoints | None = None
         self.statement: _Statement = ("", ())
@@ -129,7 +133,8 @@ class SqliteBranch:
         If `sql` has several statements, those after a statement that returns rows run only once all of those rows have
         been read. An operation that leaves any statement unexecuted is refused.
         """
-        return self.execute_traced(sql, parameters, None)
+        with self.mutex:
+            return self.execute_traced(sql, parameters, None)
 
     def execute_traced(
         self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: "apsw.ExecTracer | None"
@@ -163,8 +168,9 @@ class SqliteBranch:
 
     def one(self, sql: str, parameters: Sequence[Value] = ()) -> tuple[Any, ...] | None:
         """Runs SQL, and returns the first row, or None if there is none."""
-        for row in self.execute(sql, parameters):
-            return tuple(row)
+        with self.mutex:
+            for row in self.execute(sql, parameters):
+                return tuple(row)
         return None
 
     def publish(self, topic: str, key: Key, data: dict[str, Any], *, after_s: Delay = 0.0) -> None:

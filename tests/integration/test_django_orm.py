@@ -553,6 +553,105 @@ async def test_a_helper_without_await_is_refused(box):
         assert f"{name}() without await" in (await box.step(function)).reason
 
 
+@on(*SERVERS)
+@pytest.mark.parametrize("work", ["publish", "execute", "read"])
+@pytest.mark.parametrize("rolls_back", [True, False])
+async def test_an_atomic_block_cannot_silently_undo_another_tasks_work(box, caplog, work, rolls_back):
+    inside, done = threading.Event(), threading.Event()
+
+    def block(branch):
+        with transaction.atomic(box.alias):
+            box.tickets.create(show_id=1, order="block")
+            branch.publish("sold", "block", {})
+            inside.set()
+            assert done.wait(PATIENCE_S)
+            transaction.set_rollback(rolls_back, box.alias)
+
+    async def other(branch):
+        assert await asyncio.to_thread(inside.wait, PATIENCE_S)
+        if work == "publish":
+            branch.publish("sold", "other", {})
+        else:
+            result = branch.execute("SELECT 1" if work == "read" else "UPDATE orm_shop_show SET free = 0")
+            if asyncio.iscoroutine(result):
+                await result
+        done.set()
+
+    async def book(branch) -> None:
+        await asyncio.gather(sync_to_async(block)(branch), other(branch))
+
+    answer = await box.step(book)
+    if rolls_back and work != "read":
+        assert answer.reason.startswith("work_discarded")
+    else:
+        assert isinstance(answer, Done)
+        assert "ALARM" not in caplog.text
+    assert box.orders() == ([] if rolls_back else ["block"])
+
+
+@on(*SERVERS)
+async def test_tasks_can_publish_while_others_run_queries(box):
+    async def book(branch) -> None:
+        async def sell(order):
+            await box.tickets.acreate(show_id=1, order=order)
+            branch.publish("sold", order, {})
+
+        await asyncio.gather(*(sell(str(number)) for number in range(50)))
+
+    assert isinstance(await box.step(book), Done)
+    assert len(box.orders()) == 50
+
+
+@on("sqlite")
+async def test_a_method_with_the_atomic_decorator_can_be_registered(box):
+    class Seats:
+        @transaction.atomic(box.alias)
+        def book(self, branch) -> None:
+            box.tickets.create(show_id=1, order="a")
+
+    assert isinstance(await box.step(Seats().book), Done)
+    assert box.orders() == ["a"]
+
+
+@on("sqlite")
+@pytest.mark.parametrize("rolled_back", ["default", "service", None])
+async def test_a_hook_inside_blocks_on_two_databases_needs_both_to_commit(box, rolled_back):
+    ran, last = [], threading.Event()
+
+    def book(branch) -> None:
+        own = connections["default"]
+        other = type(connections[box.alias])({**connections.settings[box.alias], "NAME": ":memory:"}, "default")
+        other.on_commit, connections["default"] = own.on_commit, other
+        try:
+            with transaction.atomic(), transaction.atomic(box.alias):
+                transaction.on_commit(lambda: ran.append("hook"))
+                transaction.set_rollback(rolled_back == "default")
+                transaction.set_rollback(rolled_back == "service", box.alias)
+        finally:
+            connections["default"] = own
+            other.connection.close()
+        transaction.on_commit(last.set)
+
+    assert isinstance(await box.step(book), Done)
+    assert await asyncio.to_thread(last.wait, PATIENCE_S)
+    assert ran == ([] if rolled_back else ["hook"])
+
+
+@on("mariadb")
+def test_a_trial_accepts_a_myisam_table_that_is_left_alone(database):
+    def run(sql):
+        with connections[database.alias].cursor() as cursor:
+            cursor.execute(sql)
+
+    service = Box(database).service
+    database.call(lambda: run("CREATE TABLE legacy(id int) ENGINE=MyISAM"))
+    try:
+        with trial(service.dsn(), service, left_alone=["legacy"]) as tried:
+            assert tried.rows("SELECT count(*) FROM legacy") == [(0,)]
+    finally:
+        database.call(lambda: run("DROP TABLE legacy"))
+
+
 @on("postgres", "sqlite")
 async def test_a_task_that_uses_the_orm_is_in_the_branch_or_refused(box, caplog):
     async def sell(show):

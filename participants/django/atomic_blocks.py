@@ -1,0 +1,55 @@
+"""Notices when the rollback of an `atomic` block in an async function undoes the work of another task.
+
+While one task's `sync_to_async` job is inside such a block, the other tasks keep running. Their ORM queries wait for
+the job's thread, but `branch.publish` and `branch.execute` do not, so that work lands inside the block's savepoint.
+`calls.rollbacks` makes the same check for the branch's own blocks, and reports the losses of both.
+"""
+
+from typing import Any, Final
+
+from ..calls.running import current_call
+from ..calls.write_history import Block, WriteHistory
+
+_LOSS: Final = (
+    "rolled back an atomic() block, which also undid the events or writes of another task: run the tasks one after the"
+    " other, or publish and write through Django, as in `await sync_to_async(outlast.django.publish)(...)`"
+)
+
+
+def watch_atomic_blocks(wrapper: Any) -> None:
+    """Checks every rollback to a savepoint on the `DatabaseWrapper` of the running call."""
+    if (call := current_call.get()) is not None:
+        call.history.has_own_loop = call.task is None
+        watch = _Watch(wrapper, call.history)
+        wrapper.savepoint, wrapper.savepoint_commit = watch.create, watch.release
+        wrapper.savepoint_rollback = watch.roll_back
+
+
+class _Watch:
+    """Wraps Django's methods for savepoints. They run in the ORM's thread, in the context of the job's task."""
+
+    def __init__(self, wrapper: Any, history: WriteHistory) -> None:
+        self._history = history
+        self._create, self._release = wrapper.savepoint, wrapper.savepoint_commit
+        self._roll_back = wrapper.savepoint_rollback
+        self._open: dict[str, tuple[Block, int]] = {}
+        """The block of each savepoint, and its position in the history."""
+
+    def create(self) -> str:
+        block, position = Block(), self._history.mark()
+        block.enter()
+        sid: str = self._create()
+        self._open[sid] = block, position
+        return sid
+
+    def release(self, sid: str) -> None:
+        self._release(sid)
+        block, _ = self._open.pop(sid)
+        block.is_left = True
+
+    def roll_back(self, sid: str) -> None:
+        self._roll_back(sid)
+        block, position = self._open[sid]
+        for writes in self._history.since(position):
+            if writes.loss is None and writes.blocks is not None and block not in writes.blocks:
+                self._history.add(writes._replace(position=self._history.position, loss=_LOSS))
