@@ -39,6 +39,9 @@ _TRY_EVERY_S: Final = 0.1
 _OPEN_AGAIN_S: Final = 2.0
 """The delay between attempts to open a manager that has failed to open, for example because its database is down."""
 
+_CHECK_SOCKET_EVERY_S: Final = 1.0
+"""How often the worker that has the manager checks that its socket file still exists."""
+
 _KNOWN: Final = "Outlast-Known"
 """The header on the socket that says whether the forwarding worker has authenticated the caller."""
 
@@ -136,18 +139,40 @@ class Workers:
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=self._settings.stop_within_s / 2)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(where)  # left by a worker that was killed
-        with socket.socket(socket.AF_UNIX) as listener:
-            listener.bind(where)
-            os.chmod(where, 0o600)  # before anybody can connect
-            listener.setblocking(False)
-            await runner.setup()
+        await runner.setup()
+        try:
+            await _bind(runner, where)
+            watching = asyncio.get_running_loop().create_task(self._keep_bound(runner, where))
             try:
-                await web.SockSite(runner, listener).start()
                 yield
             finally:
-                with contextlib.suppress(FileNotFoundError):
-                    os.unlink(where)  # a cleanup job may have removed it already
-                await runner.cleanup()
+                await _cancelled(watching)
+        finally:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(where)  # a cleanup job may have removed it already
+            await runner.cleanup()
+
+    async def _keep_bound(self, runner: web.AppRunner, where: str) -> None:
+        """Creates the socket again whenever its file has been deleted, for example by a cleanup job."""
+        failed = False
+        while True:
+            await asyncio.sleep(_CHECK_SOCKET_EVERY_S)
+            if os.access(where, os.F_OK):
+                continue
+            try:
+                await _bind(runner, where)
+            except OSError as error:
+                if not failed:
+                    _log.error(
+                        "the socket %s was deleted and cannot be created again: %s. The other workers cannot forward "
+                        "requests: check its directory, and restart the application",
+                        self._path,
+                        error.strerror,
+                    )
+                failed = True
+            else:
+                failed = False
+                _log.warning("the socket %s was deleted, and has been created again", self._path)
 
 
 class _SameParticipant:
@@ -220,6 +245,19 @@ class _Forwarder:
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
             _log.info("the worker that owns the resource manager does not answer: %r", error)
             return UNAVAILABLE.reply()
+
+
+async def _bind(runner: web.AppRunner, where: str) -> None:
+    """Makes `runner` listen on a new socket at `where`, instead of any earlier one. Open connections are kept."""
+    for site in runner.sites:
+        await site.stop()
+    with contextlib.ExitStack() as on_failure:
+        listener = on_failure.enter_context(socket.socket(socket.AF_UNIX))
+        listener.bind(where)
+        os.chmod(where, 0o600)  # before anybody can connect
+        listener.setblocking(False)
+        await web.SockSite(runner, listener).start()
+        on_failure.pop_all()
 
 
 async def _cancelled(task: asyncio.Task[None]) -> None:

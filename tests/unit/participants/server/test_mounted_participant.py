@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import gzip
 import json
+import shutil
 import ssl
 import sys
 
@@ -200,6 +201,29 @@ async def test_a_participant_does_not_serve_another_one_that_has_the_same_socket
         async with session.post(f"{north_url}/outlast/prepare", json=PREPARE) as response:
             assert response.status == 200
     assert "give each participant its own socket" in caplog.text
+
+
+@pytest.mark.slow
+async def test_forwarding_recovers_each_time_the_socket_is_removed(tmp_path, caplog):
+    socket = tmp_path / "shop.sock"
+    owner, other = (MountedParticipant(NullManager, settings=SETTINGS, socket=socket) for _ in range(2))
+    async with owner.lifespan():
+        for _ in range(2):
+            socket.unlink()
+            async with of_aiohttp(other) as url:
+                await eventually(lambda: answers_again(f"{url}/outlast"))
+            assert socket.stat().st_mode & 0o777 == 0o600
+    assert caplog.text.count(f"{socket} was deleted") == 2
+    assert not socket.exists()
+
+
+@pytest.mark.slow
+async def test_a_socket_that_cannot_be_created_again_is_logged(tmp_path, caplog):
+    socket = tmp_path / "run" / "shop.sock"
+    socket.parent.mkdir()
+    async with MountedParticipant(NullManager, socket=socket).lifespan():
+        shutil.rmtree(socket.parent)
+        await eventually(lambda: f"{socket} was deleted and cannot be created again" in caplog.text)
 
 
 async def test_a_worker_stops_cleanly_when_its_socket_was_removed(tmp_path):
