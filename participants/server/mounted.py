@@ -136,8 +136,8 @@ class MountedParticipant:
         """Returns an ASGI application, either to be mounted, or wrapping `application` with the participant under `at`.
 
         A wrapping application starts and stops the participant with the server. A mounted one receives no lifespan
-        events, so the outer application must use `lifespan`. Without any lifespan, the first request starts the
-        participant.
+        events, so the outer application must use `lifespan`. Without any lifespan, the participant starts with the
+        first request for one of its own routes.
         """
         if (application is None) != (not at):
             raise ValueError('application and at must be given together: asgi(application, at="/outlast")')
