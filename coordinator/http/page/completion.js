@@ -37,13 +37,16 @@ const EXPIRED = "This link has expired. Ask whoever sent it for a new one.";
 const ANSWERED = "This request was already answered. The answer cannot be changed.";
 const CLOSED = "This request is closed: it was already answered, was cancelled, or has timed out.";
 const OVER = `${CLOSED} Your answer has no effect.`;
+const NOT_YET = "This request is not ready for your answer yet, so your answer was not saved. "
+  + "You can answer later with the same link.";
+const NOT_NOW = "Your answer was not accepted: this request is either not ready yet or closed. Open the link again later.";
 const CHECK_MS = 2000; // how long the form waits to hear whether the request is still open
 
 /** Error messages for people who have never heard of Outlast, by error code. */
 const REFUSALS = {
   unauthorized: NOT_WHOLE, wrong_address: NOT_WHOLE, not_found: NOT_WHOLE,
   expired_address: EXPIRED,
-  not_open: OVER, forgotten: OVER,
+  forgotten: OVER,
   forbidden: "Your answer was not accepted, because this site is not set up correctly. Tell the sender of the link "
     + "that the setting public_url does not match the site's address.",
   not_refusable: "This request can no longer be refused. It can only be completed.",
@@ -72,11 +75,18 @@ export function showAlone(heading, text) {
 async function stateOf(path) {
   try {
     const { state, deadline } = await ask(path, { patienceMs: CHECK_MS });
-    return { closed: { answered: ANSWERED, closed: CLOSED }[state], deadline };
+    return { isOpen: state === "open", closed: { answered: ANSWERED, closed: CLOSED }[state], deadline };
   } catch ({ code }) {
     // After any other error, such as that of a node with older software, sending the answer may still work.
     return { closed: { wrong_address: NOT_WHOLE, expired_address: EXPIRED, forgotten: CLOSED }[code] };
   }
+}
+
+/** Explain the code `not_open`, which a node sends both before a step has begun and after it has ended. */
+async function whyNotOpen(path) {
+  const { isOpen, closed } = await stateOf(path);
+  if (isOpen) return NOT_YET;
+  return closed ? OVER : NOT_NOW;
 }
 
 /** Show the form for `#/complete/GID/STEP/SECONDS/PROOF?title=TEXT`. The title is never sent to the node. */
@@ -102,7 +112,8 @@ export async function showLink() {
     yes: "Send the answer",
     isGrave: false,
     isAlone: true,
-    send: (body) => ask(path("complete"), { method: "POST", body }).catch(({ code }) => {
+    send: (body) => ask(path("complete"), { method: "POST", body }).catch(async ({ code }) => {
+      if (code === "not_open") throw new Error(await whyNotOpen(path("address")));
       const hasNote = typeof body === "string";
       if (code === "no_result" && !hasNote) throw new Error("This request needs more than an approval. Add a note, and send the answer again.");
       throw new Error(REFUSALS[code] ?? "Your answer may not have arrived. Please send it again.");

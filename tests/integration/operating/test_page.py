@@ -340,6 +340,29 @@ async def test_a_signed_link_shows_only_its_own_form(tab: Tab, scripted: Scripte
     assert not any("Authorization" in request["headers"] for request in asked)
 
 
+@pytest.mark.parametrize(("first", "told"), [({}, "Your answer has arrived"), ({"refused": "no"}, "has no effect")])
+async def test_an_early_approver_is_asked_to_answer_later(tab, node, scripted, first, told):
+    scripted.rule = on("do", saying({"state": "started"}))
+    await node.register("people", scripted.url)
+    steps = [{"branch": name, "participant": "people"} for name in ("manager", "finance")]
+    gid = await submitted(node, protocol="saga", branches=steps, wait="none", timeout_s=3600)
+    branches = f"/v1/transactions/{gid}/branches"
+    await tab.go(node.url + (await node.call("POST", f"{branches}/finance/address", {})).json["page"])
+    await tab.until("document.activeElement.name === 'how'")
+    await tab.run(CHOOSE.format("done"))
+    await tab.click("Send the answer")
+    await tab.sees("not ready for your answer yet")
+
+    await tab.call("Network.setBlockedURLs", urls=["*/address*"])
+    await tab.click("Send the answer")
+    await tab.sees("either not ready yet or closed")
+    await tab.call("Network.setBlockedURLs", urls=[])
+
+    assert (await node.call("POST", f"{branches}/manager/complete", first)).status == 200
+    await tab.click("Send the answer")
+    await tab.sees(told)
+
+
 async def test_a_saga_that_is_stuck_is_seen_at_a_glance(tab: Tab, scripted: ScriptedParticipant) -> None:
     async with running(configs(timing=replace(QUICK, stuck_after_s=0.05))[0]) as node:
         await node.register("bank", scripted.url)
