@@ -33,6 +33,7 @@ export function askHowItEnded({ mayRefuse = true, result: [caption, json], send,
 }
 
 export const NOT_WHOLE = "This link is incomplete. Open it from the message again, or copy all of it.";
+const INVALID = "This link is no longer valid, or was altered. Ask whoever sent it for a new one.";
 const EXPIRED = "This link has expired. Ask whoever sent it for a new one.";
 const ANSWERED = "This request was already answered. The answer cannot be changed.";
 const CLOSED = "This request is closed: it was already answered, was cancelled, or has timed out.";
@@ -44,8 +45,8 @@ const CHECK_MS = 2000; // how long the form waits to hear whether the request is
 
 /** Error messages for people who have never heard of Outlast, by error code. */
 const REFUSALS = {
-  unauthorized: NOT_WHOLE, wrong_address: NOT_WHOLE, not_found: NOT_WHOLE,
-  expired_address: EXPIRED,
+  unauthorized: NOT_WHOLE, not_found: NOT_WHOLE,
+  wrong_address: INVALID, expired_address: EXPIRED,
   forgotten: OVER,
   forbidden: "Your answer was not accepted, because this site is not set up correctly. Tell the sender of the link "
     + "that the setting public_url does not match the site's address.",
@@ -78,7 +79,7 @@ async function stateOf(path) {
     return { isOpen: state === "open", closed: { answered: ANSWERED, closed: CLOSED }[state], deadline };
   } catch ({ code }) {
     // After any other error, such as that of a node with older software, sending the answer may still work.
-    return { closed: { wrong_address: NOT_WHOLE, expired_address: EXPIRED, forgotten: CLOSED }[code] };
+    return { closed: { wrong_address: INVALID, expired_address: EXPIRED, forgotten: CLOSED }[code] };
   }
 }
 

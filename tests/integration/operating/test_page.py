@@ -316,7 +316,7 @@ async def test_a_signed_link_shows_only_its_own_form(tab: Tab, scripted: Scripte
         assert (await leader.show(gid))["reason"] == "people refused: too expensive"
         for link, told in (
             (page, "This request was already answered."),
-            (page[:-1] + ("1" if page.endswith("0") else "0"), "is incomplete"),
+            (page[:-1] + ("1" if page.endswith("0") else "0"), "no longer valid, or was altered. Ask whoever"),
             (page[:-1], "is incomplete"),
             ("/#/complete/x", "is incomplete"),
             (page.replace(page.split("/")[-2], "1798000"), "has expired"),
