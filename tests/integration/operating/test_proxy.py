@@ -24,6 +24,8 @@ from tests.support.waiting import eventually, wait_until
 pytestmark = pytest.mark.tools
 
 APPROVAL = [{"branch": "approval", "participant": "desk"}]
+PROOF = "5a" * 32
+ANSWER = f"/approve/v1/transactions/test-1-0/branches/approval/complete?until=1&proof={PROOF}"
 
 
 @contextmanager
@@ -51,23 +53,35 @@ def localized(settings: str, replacements: dict[str, object]) -> str:
     return settings
 
 
-async def test_nginx_exposes_only_the_approval_form(tab: Tab, scripted: ScriptedParticipant, tmp_path: Path) -> None:
-    scripted.rule = on("do", saying({"state": "started"}))
-    pki, (port, dead_port) = Pki(tmp_path / "tls"), free_ports(2)
-    public_url, site = f"https://{SITE}:{port}/approve", pki.participant("site", SITE, "127.0.0.1")
-    config = pki.configured(configs()[0], pki.node("n1", "127.0.0.1", "outlast.example.com"))
-    settings = localized(
-        (ROOT / "docs/deploy/nginx.conf").read_text(),
+def approval_settings(pki: Pki, port: int, nodes: list[str]) -> str:
+    """The shipped nginx.conf, for the nodes at these three addresses."""
+    site = pki.participant("site", SITE, "127.0.0.1")
+    return localized(
+        (ROOT / "docs/deploy/nginx.conf").read_text().replace("/var/log/nginx/", ""),
         {
-            "host1:7001": f"127.0.0.1:{dead_port}",
-            "host2:7001": config.me.api,
-            "host3:7001": config.me.api,
+            **{f"host{number}:7001": node for number, node in enumerate(nodes, 1)},
             "listen 443": f"listen 127.0.0.1:{port}",
             "/etc/nginx/shop.pem": site.certificate,
             "/etc/nginx/shop.key": site.key,
             "/etc/nginx/outlast-ca.pem": pki.ca,
         },
     )
+
+
+async def post_answer(pki: Pki, port: int) -> int:
+    async with (
+        aiohttp.ClientSession() as session,
+        session.post(f"https://127.0.0.1:{port}{ANSWER}", json={"refused": "no"}, ssl=pki.dialer()) as response,
+    ):
+        return response.status
+
+
+async def test_nginx_exposes_only_the_approval_form(tab: Tab, scripted: ScriptedParticipant, tmp_path: Path) -> None:
+    scripted.rule = on("do", saying({"state": "started"}))
+    pki, (port, dead_port) = Pki(tmp_path / "tls"), free_ports(2)
+    public_url = f"https://{SITE}:{port}/approve"
+    config = pki.configured(configs()[0], pki.node("n1", "127.0.0.1", "outlast.example.com"))
+    settings = approval_settings(pki, port, [f"127.0.0.1:{dead_port}", config.me.api, config.me.api])
     await tab.call("Security.setIgnoreCertificateErrors", ignore=True)  # the browser does not know the test's CA
     async with (
         running(replace(config, public_url=public_url)) as node,
@@ -118,6 +132,16 @@ async def test_nginx_exposes_only_the_approval_form(tab: Tab, scripted: Scripted
             assert (await client.get(gid, wait="decided")).decision == "commit"
             await tab.reload()
             await tab.sees("This request was already answered.")
+
+
+async def test_nginx_logs_a_node_that_is_down_without_the_link(tmp_path: Path) -> None:
+    pki, (port, dead_port) = Pki(tmp_path / "tls"), free_ports(2)
+    dead = f"127.0.0.1:{dead_port}"
+    with nginx(tmp_path, "error_log error.log;\n" + approval_settings(pki, port, [dead] * 3)):
+        assert await post_answer(pki, port) == 502
+    logged = (tmp_path / "error.log").read_text() + (tmp_path / "outlast.log").read_text()
+    assert PROOF not in logged
+    assert dead in logged
 
 
 async def test_the_web_ui_works_under_a_path_prefix(tab: Tab, scripted: ScriptedParticipant, tmp_path: Path) -> None:
