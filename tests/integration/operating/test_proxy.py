@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import ssl
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,6 +11,8 @@ from pathlib import Path
 
 import aiohttp
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from yarl import URL
 
 from outlast.coordinator.client import Client
@@ -142,6 +145,24 @@ async def test_nginx_logs_a_node_that_is_down_without_the_link(tmp_path: Path) -
     logged = (tmp_path / "error.log").read_text() + (tmp_path / "outlast.log").read_text()
     assert PROOF not in logged
     assert dead in logged
+
+
+async def test_nginx_tries_every_node_during_and_after_an_election(tmp_path: Path) -> None:
+    pki, (port,) = Pki(tmp_path / "tls"), free_ports(1)
+    own, context = pki.node("n1", "outlast.example.com"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(own.certificate, own.key)
+    bodies = []
+
+    async def respond(request: web.BaseRequest) -> web.Response:
+        bodies.append(await request.json())
+        return web.Response(status=503 if len(bodies) < 6 else 200)
+
+    nodes = RawTestServer(respond)
+    await nodes.start_server(ssl=context)
+    async with nodes:
+        with nginx(tmp_path, approval_settings(pki, port, [f"127.0.0.1:{nodes.port}"] * 3)):
+            assert [await post_answer(pki, port) for _ in range(2)] == [503, 200]
+    assert bodies == [{"refused": "no"}] * 6
 
 
 async def test_the_web_ui_works_under_a_path_prefix(tab: Tab, scripted: ScriptedParticipant, tmp_path: Path) -> None:
