@@ -51,6 +51,7 @@ class _Made:
     files: Sequence[Path]
     token: Path | None
     callers: Sequence[MadeCaller] | None
+    new_participants: Sequence[str]
 
 
 def certs_arguments(command: argparse.ArgumentParser) -> None:
@@ -120,7 +121,13 @@ def _make(arguments: argparse.Namespace, folder: Path) -> _Made:
         *(_wanted(CertificateKind.CLIENT, text) for text in arguments.client),
         *(_wanted(CertificateKind.PARTICIPANT, text) for text in arguments.participant),
     ]
-    edit = _edit_callers(arguments, folder)
+    # Renewal creates no tokens: the participant may use the shared token, or its caller may have been revoked.
+    new_participants = [
+        name
+        for name in _names(arguments.participant)
+        if not (folder / f"{CertificateKind.PARTICIPANT.file(name)}.pem").exists()
+    ]
+    edit = _edit_callers(arguments, folder, new_participants)
     if wanted:
         makes = not Authority.there(folder)
         authority, files = _issue(arguments, folder, wanted, makes=makes, has_roles=edit is not None)
@@ -135,16 +142,21 @@ def _make(arguments: argparse.Namespace, folder: Path) -> _Made:
         makes, authority, files = False, None, []  # callers need no CA
     if edit is not None:
         edit.save()
-        for name in _names(arguments.participant):
+        for name in new_participants:
             make_secret(participant_token_path(folder, name))
     token = folder / "token"
     callers = None if edit is None else edit.made
     return _Made(
-        authority=authority, is_new=makes, files=files, token=token if token.exists() else None, callers=callers
+        authority=authority,
+        is_new=makes,
+        files=files,
+        token=token if token.exists() else None,
+        callers=callers,
+        new_participants=new_participants,
     )
 
 
-def _edit_callers(arguments: argparse.Namespace, folder: Path) -> CallersEdit | None:
+def _edit_callers(arguments: argparse.Namespace, folder: Path, new_participants: Sequence[str]) -> CallersEdit | None:
     """The changes to the callers, or None without roles. A directory that has a callers file keeps using roles."""
     is_first = not (folder / CALLERS_FILE).exists()
     if is_first and not (arguments.roles or arguments.caller):
@@ -155,7 +167,7 @@ def _edit_callers(arguments: argparse.Namespace, folder: Path) -> CallersEdit | 
     for caller in _FIRST_CALLERS if is_first and arguments.roles else ():
         if edit.get(caller.name) is None:
             edit.add(caller)
-    for name in _names(arguments.participant):
+    for name in new_participants:
         if (existing := edit.get(name)) is None:
             edit.add(WantedCaller(name, Role.PARTICIPANT), renew=arguments.renew)
         elif existing.role is not Role.PARTICIPANT:
@@ -270,7 +282,11 @@ def _explain(arguments: argparse.Namespace, made: _Made) -> None:
     if arguments.client:
         print('\nTo authenticate clients by certificate, add to [tls] in every node.toml: client_ca = "ca.pem"')
     for name in _names(arguments.participant):
-        _explain_participant(folder, name, has_roles=has_roles)
+        if name in made.new_participants:
+            _explain_participant(folder, name, has_roles=has_roles)
+        else:
+            print(f"\nCopy the new .pem and .key of {name} to its machine, and send the participant SIGHUP.")
+            print("Renewing a certificate changes no tokens. To create or replace those, see `outlast help SECURITY`.")
 
 
 def _explain_callers(folder: Path, callers: Sequence[MadeCaller], *, is_new: bool) -> None:

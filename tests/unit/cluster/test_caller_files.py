@@ -78,6 +78,22 @@ def test_renewing_a_certificate_leaves_the_tokens_alone(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.parametrize("roles", ["", "--roles"], ids=["shared token", "revoked caller"])
+def test_renewing_a_certificate_creates_no_tokens(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], roles: str
+) -> None:
+    assert certs(tmp_path, f"{roles} {NEW} --participant stock=localhost") == 0
+    (tmp_path / "callers.toml").write_text('[ann]\nrole = "operator"\n')
+    before = contents(tmp_path)
+    capsys.readouterr()
+    assert certs(tmp_path, f"{roles} --participant stock=localhost --renew") == 0
+    changed = {name for name, _ in contents(tmp_path).items() - before.items()}
+    assert changed == {"participant-stock.pem", "participant-stock.key"}
+    assert "stock.token" not in capsys.readouterr().out
+    assert certs(tmp_path, "--participant new=localhost --renew") == 0
+    assert {"caller-new.token", "participant-new.token"} <= contents(tmp_path).keys()
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [
