@@ -84,6 +84,10 @@ class CallersEdit:
         """The caller of this name, if there is one."""
         return self._callers.by_name.get(name)
 
+    def token_file(self, name: str) -> Path:
+        """The path of the caller's token file, which may not exist."""
+        return self.file.with_name(f"caller-{name}.token")
+
     def add(self, wanted: WantedCaller, *, renew: bool = False) -> None:
         """Add a caller. With `renew`, an existing caller gets a new token in addition to its old ones."""
         if wanted.name.lower() in [each.name.lower() for each in self.made]:
@@ -91,7 +95,7 @@ class CallersEdit:
         token = secrets.token_urlsafe(32)
         hashed = token_hash(token) if wanted.has_token else None
         (asked,) = _parsed(wanted.entry(hashed)).by_name.values()
-        path, older = self.file.with_name(f"caller-{wanted.name}.token"), self._hashes(wanted.name)
+        path, older = self.token_file(wanted.name), self._hashes(wanted.name)
         if (existing := self.get(wanted.name)) is None:
             if wanted.has_token and path.exists() and not renew:
                 raise CertificateTrouble(f"{path} would be overwritten; nothing was created. Use --renew to replace it")

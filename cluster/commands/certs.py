@@ -164,8 +164,9 @@ def _edit_callers(arguments: argparse.Namespace, folder: Path, new_participants:
     edit = CallersEdit(folder)
     for caller in map(WantedCaller.parse, arguments.caller):
         edit.add(replace(caller, has_token=caller.name not in arguments.client), renew=arguments.renew)
-    for caller in _FIRST_CALLERS if is_first and arguments.roles else ():
-        if edit.get(caller.name) is None:
+    for caller in _FIRST_CALLERS if arguments.roles else ():
+        may_be_revoked = not is_first and (arguments.renew or edit.token_file(caller.name).exists())
+        if edit.get(caller.name) is None and not may_be_revoked:
             edit.add(caller)
     for name in new_participants:
         if (existing := edit.get(name)) is None:
@@ -259,6 +260,8 @@ def _explain(arguments: argparse.Namespace, made: _Made) -> None:
         print(f"{verb} {file} and {file.with_suffix('.key').name}")
     if made.callers:
         _explain_callers(folder, made.callers, is_new=made.is_new)
+    elif not made.files:
+        print(f"{folder} already uses roles; nothing was created. To add a caller, use --caller NAME=ROLE")
     if nodes := _names([*arguments.node, *arguments.add_node]):
         shared = "node.toml, ca.pem, token, participant-token, secret"
         if has_roles:
