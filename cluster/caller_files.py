@@ -95,7 +95,7 @@ class CallersEdit:
         token = secrets.token_urlsafe(32)
         hashed = token_hash(token) if wanted.has_token else None
         (asked,) = _parsed(wanted.entry(hashed)).by_name.values()
-        path, older = self.token_file(wanted.name), self._hashes(wanted.name)
+        path, older = self.token_file(wanted.name), self.hashes(wanted.name)
         if (existing := self.get(wanted.name)) is None:
             if wanted.has_token and path.exists() and not renew:
                 raise CertificateTrouble(f"{path} would be overwritten; nothing was created. Use --renew to replace it")
@@ -118,7 +118,8 @@ class CallersEdit:
             self._tokens[path] = token
         self.made.append(MadeCaller(wanted.name, wanted.role, path if wanted.has_token else None, older))
 
-    def _hashes(self, name: str) -> tuple[str, ...]:
+    def hashes(self, name: str) -> tuple[str, ...]:
+        """The hashes of the caller's valid tokens."""
         return tuple(hashed for hashed, caller in self._callers.by_hash.items() if caller.name == name)
 
     def _with_hash(self, name: str, older: Sequence[str], hashed: str) -> str:

@@ -108,6 +108,15 @@ def test_roles_adds_the_first_callers_unless_revoked(tmp_path: Path, capsys: pyt
     assert file.read_text() == only_web
 
 
+def test_renewing_a_client_and_its_caller_renews_the_token_if_there_is_one(tmp_path: Path) -> None:
+    callers = "--caller web=client --client ann --caller ann=reader"
+    assert certs(tmp_path, f"{NEW} {callers}") == 0
+    old = token_of(tmp_path, "web")
+    assert certs(tmp_path, f"{callers} --client web --renew") == 0
+    hashes = list(read_callers(tmp_path / "callers.toml").by_hash)
+    assert hashes == [token_hash(old), token_hash(token_of(tmp_path, "web"))]
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [
