@@ -68,6 +68,7 @@ idempotency key, which must keep the service from doing the work twice.
 import os
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from outlast.coordinator.protocol.messages import Answer, Gid, StepRequest
@@ -157,7 +158,8 @@ class PerBranchManager:
         self.__methods.report_mistakes()
         await self.__file.open()
         self.__methods.interruptions.note_startup()
-        return await self.in_doubt()
+        found = await self.in_doubt()
+        return [replace(each, reserved=True) for each in found] if self.__branches.reserves else found
 
     @property
     def database_identity(self) -> str | None:

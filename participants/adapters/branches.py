@@ -53,6 +53,11 @@ class BranchRunner:
         self._now = now
         self._with_arguments = [name for name in ("commit", "abort") if methods.parameters[name].names]
 
+    @property
+    def reserves(self) -> bool:
+        """Whether branches count as reservations: without a record, `abort` would lack its arguments or not run."""
+        return "abort" in self._with_arguments or self._methods.has("find_done")
+
     async def answer(self, gid: Gid, message: Request, stamp: Stamp, horizon: Horizon) -> Answer:
         """Handles one message about a branch."""
         key = BranchId(message.gid, message.branch)
@@ -91,8 +96,7 @@ class BranchRunner:
             raise Unavailable(
                 f"{key} is still running, although messages about one branch are never handled concurrently"
             )
-        if type(step.answer) is Prepared and ("abort" in self._with_arguments or self._methods.has("find_done")):
-            # Without the record, `abort` would lack its arguments or not be called at all.
+        if type(step.answer) is Prepared and self.reserves:
             return Prepared(gid=key.gid, branch=key.branch, result=step.answer.result, reserved=True)
         return step.answer
 

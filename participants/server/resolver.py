@@ -87,6 +87,7 @@ class _Doubt(Struct, eq=False):
     """One prepared branch.
 
     since: the Unix timestamp of its prepare, as far as this server knows.
+    reserved: the branch cannot be cancelled without its record (see `Prepared.reserved`).
     turn: the index of the coordinator to ask next; None before the first query.
     alarmed: an alarm about the branch has been logged.
     """
@@ -94,6 +95,7 @@ class _Doubt(Struct, eq=False):
     cluster: _Cluster
     backoff_s: float
     since: float
+    reserved: bool
     turn: int | None = None
     alarmed: bool = False
 
@@ -180,7 +182,7 @@ class Resolver:
         """
         self._tls = tls
         for branch in found:
-            self._watch(BranchId(branch.gid, branch.branch), 0.0, branch.prepared_at)
+            self._watch(BranchId(branch.gid, branch.branch), 0.0, branch.prepared_at, reserved=branch.reserved)
         if self._coordinators:
             self._task = self._loop.create_task(self._run())
             # The task ends only by `stop`; if it ever failed, its branches would stay in doubt without any message.
@@ -207,7 +209,9 @@ class Resolver:
         """Starts or stops watching a branch, depending on whether the manager's `answer` leaves it prepared."""
         if type(answer) is Prepared:
             if (key := envelope.id) not in self._doubts:
-                self._watch(key, self._settings.in_doubt_after_s, time.time())
+                self._watch(key, self._settings.in_doubt_after_s, time.time(), reserved=answer.reserved)
+            elif answer.reserved:  # a sweep found the branch first
+                self._doubts[key].reserved = True
         elif type(answer) in _HOLDS_NOTHING or (type(answer) is Contradicted and answer.state != "prepared"):
             self._doubts.pop(envelope.id, None)
 
@@ -217,17 +221,17 @@ class Resolver:
         for branch in prepared:
             key = BranchId(branch.gid, branch.branch)
             if key not in self._doubts:
-                self._watch(key, self._settings.in_doubt_after_s, branch.prepared_at)
+                self._watch(key, self._settings.in_doubt_after_s, branch.prepared_at, reserved=branch.reserved)
                 is_late = True
         if is_late:
             self._doubts = dict(sorted(self._doubts.items(), key=lambda each: each[1].since))
 
-    def _watch(self, key: BranchId, delay_s: float, since: float) -> None:
+    def _watch(self, key: BranchId, delay_s: float, since: float, *, reserved: bool) -> None:
         name = key.gid.rsplit("-", 2)[0]
         cluster = self._clusters.get(name)
         if cluster is None:
             cluster = self._clusters[name] = _Cluster(name, self._pause_least_s)
-        doubt = self._doubts[key] = _Doubt(cluster, self._settings.ask_backoff_s, since)
+        doubt = self._doubts[key] = _Doubt(cluster, self._settings.ask_backoff_s, since, reserved)
         self._push(key, doubt, delay_s)
 
     def _push(self, key: BranchId, doubt: _Doubt, delay_s: float) -> None:
@@ -387,6 +391,10 @@ class Resolver:
 
     async def _end(self, key: BranchId, doubt: _Doubt, outcome: type[Commit] | type[Abort]) -> None:
         message = outcome(gid=key.gid, branch=key.branch)
+        if outcome is Abort and doubt.reserved:
+            # If the record is lost, a plain abort would store a tombstone, which hides the loss from the leader. A
+            # record that another process has pruned raises no alarm, because it is below the stored floor.
+            message = Abort(gid=key.gid, branch=key.branch, acknowledged=True)
         # Epoch 0: the message comes from this participant itself, and says nothing about any leader.
         answer = await self._finish(Envelope(message, Stamp(epoch=0)))
         if isinstance(answer, Contradicted) and not doubt.alarmed:

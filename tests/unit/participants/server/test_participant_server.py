@@ -6,8 +6,10 @@ import json
 import logging
 import random
 import re
+import sqlite3
 import time
 from collections import Counter
+from contextlib import closing
 from statistics import median
 
 import aiohttp
@@ -772,6 +774,41 @@ async def test_a_branch_that_ends_after_its_alarm_is_no_longer_queried(caplog):
             await until(lambda: "ALARM" in caplog.text)
             await ends_unheard(manager)
             await caller.shows(prepared=0)
+
+
+class Reserving(PerBranchManager):
+    """An adapter that needs its record to cancel a branch."""
+
+    async def prepare(self, branch, payload):
+        return Held()
+
+    async def commit(self, branch): ...
+
+    async def abort(self, branch, payload, done): ...
+
+
+@pytest.mark.parametrize("recovered", [False, True])
+@pytest.mark.parametrize("pruned", [False, True])
+async def test_the_resolver_reports_a_missing_reservation_unless_it_was_pruned(tmp_path, caplog, recovered, pruned):
+    path, decided = tmp_path / "records.db", asyncio.Event()
+    if recovered:
+        async with serving(Reserving(path)) as caller:
+            await caller.send(prepare(1))
+    async with (
+        Coordinator(lambda times: aborted(times) if decided.is_set() else unknown(times)) as node,
+        serving(Reserving(path), coordinators=(node.url,), **FAST) as caller,
+    ):
+        if not recovered:
+            await caller.send(prepare(1))
+        if pruned:
+            await caller.send(abort(2), Stamp(epoch=1, floor="shop-1-2"))
+        with closing(sqlite3.connect(path)) as file, file:
+            file.execute("DELETE FROM outlast_branch")
+        decided.set()
+        await caller.shows(prepared=0)
+        answer = await caller.send(Abort(gid="shop-1-1", branch="b", acknowledged=True))
+    assert type(answer) is (Acked if pruned else Contradicted)
+    assert ("ALARM" in caplog.text) is not pruned
 
 
 def of_two_clusters(count):
