@@ -6,6 +6,7 @@
     reconcile         the rules that derive an outcome from participants' records
     reconcile_sagas   the same rules for sagas
     lost_results      marks the results of saga steps that cannot be recovered
+    unusable_results  finds the steps whose results the lost cluster had rejected
     generation        keeps out the nodes and data of the cluster from before the restore
     reused_name       refuses transactions if the cluster has lost its data and was started without a restore
     changed_database  raises an alarm if a participant switches to another database
