@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
+from outlast.coordinator.client.calls import may_have_been_done
 from outlast.coordinator.reading.addresses import Misspelt, node_url
 from outlast.coordinator.reading.environment import variable
 from outlast.coordinator.reading.files import Unusable, path_of, tokens_in, warn_of_wrapping
@@ -87,6 +88,8 @@ def _refused(arguments: argparse.Namespace, answer: ApiResponse, advice: str = "
         return complain(f"gave up because the cluster is overloaded: {answer.trouble}", FAILED)
     # After these errors the request may or may not have taken effect. Only a retry with the same key can tell.
     is_unknown = answer.status == 503 or answer.code == "internal"
+    if not getattr(arguments, "only_shows", False):
+        is_unknown |= may_have_been_done(answer.status, answer.code)  # a proxy's 502 or 504, for example
     return complain(f"{answer.trouble}{advice}", UNKNOWN if is_unknown else FAILED)
 
 

@@ -23,6 +23,7 @@ from datetime import datetime
 from typing import Any, Final
 from urllib.parse import quote
 
+from outlast.coordinator.client.calls import may_have_been_done
 from outlast.coordinator.reading.false_approvals import approval_warning, looks_like_refusal
 from outlast.coordinator.reading.files import Unusable, path_of
 from outlast.coordinator.reading.json_text import (
@@ -38,7 +39,7 @@ from ...http_client import ApiResponse, Caller, NotConnected, Unreachable, Unver
 from ...response_checks import Refusal, transaction
 from ..nodes import Usage, add_nodes, with_nodes
 from ..options import add_command, add_commands, keep_name, show_examples
-from ..terminal import FAILED, OK, UNKNOWN, complain
+from ..terminal import FAILED, OK, UNKNOWN, complain, print_json
 from ..times import a_timeout
 from .abort import abort_arguments
 from .acknowledge import acknowledge_arguments
@@ -160,7 +161,7 @@ async def submit(arguments: argparse.Namespace, caller: Caller) -> int:
     except asyncio.CancelledError:
         complain(f"the transaction may have started: {again}", UNKNOWN)
         raise
-    if answer.status == 503:
+    if answer.status == 503 or may_have_been_done(answer.status, answer.code):
         raise Refusal(answer, f"; {again}")
     if lasts and answer.status == 202 and body.get("wait") != "none":
         txn = transaction(answer)
@@ -168,7 +169,10 @@ async def submit(arguments: argparse.Namespace, caller: Caller) -> int:
         if body.get("timeout_s") is None and txn.get("expires_at"):  # the nodes have computed the timeout
             lasts_s = datetime.fromisoformat(txn["expires_at"]) - datetime.fromisoformat(txn["started_at"])
             until_s = time.monotonic() + wait_for(lasts_s.total_seconds())
-        answer = await _followed(caller, answer, body.get("wait", "decided"), until_s)
+        try:
+            answer = await _followed(caller, answer, body.get("wait", "decided"), until_s)
+        except (Refusal, Unreachable) as error:
+            return _polling_failed(arguments, txn["gid"], error, again)
     txn = transaction(answer)
     print_as_asked(arguments, txn)
     if txn["decision"] == "commit":
@@ -178,19 +182,28 @@ async def submit(arguments: argparse.Namespace, caller: Caller) -> int:
     return OK if body.get("wait") == "none" else not_yet(txn)
 
 
+def _polling_failed(arguments: argparse.Namespace, gid: str, error: Refusal | Unreachable, again: str) -> int:
+    """Report an unknown outcome. The transaction continues, whatever the reason why a poll has failed."""
+    if isinstance(error, Refusal) and arguments.json:
+        print_json(error.args[0].body)
+    why = error.args[0].trouble if isinstance(error, Refusal) else error
+    return complain(f"the outcome of {gid} is unknown: {why}; check with `outlast tx show {gid}`, or {again}", UNKNOWN)
+
+
 def _for(wait_s: float) -> dict[str, str]:
     """The header that limits how long a node waits before it responds."""
     return {"Outlast-Wait-Ms": str(int(wait_s * 1000))}
 
 
 async def _followed(caller: Caller, answer: ApiResponse, wait: object, until_s: float) -> ApiResponse:
-    """Poll a transaction until it reaches the stage `wait`, or until the deadline."""
+    """Poll a transaction until it reaches the stage `wait`, or until the deadline. Raises `Refusal`, `Unreachable`."""
+    path = path_to(transaction(answer)["gid"], f"?wait={wait}")
     while answer.status == 202 and (left_s := until_s - time.monotonic()) > 0:
-        path = path_to(transaction(answer)["gid"], f"?wait={wait}")
         try_s = min(_ASK_AGAIN_S, left_s)
         answer = await caller.anywhere(
             "GET", path, headers=_for(try_s), within_s=left_s + PATIENCE_S, try_s=try_s + _MARGIN_S
         )
+        transaction(answer)
     return answer
 
 

@@ -10,6 +10,8 @@ from contextlib import ExitStack, contextmanager
 from itertools import islice
 from typing import Final
 
+from outlast.coordinator.client.calls import may_have_been_done
+
 from ...http_client import Unreachable
 from ...response_checks import Refusal
 from ..terminal import FAILED, OK, UNKNOWN, print_json
@@ -76,13 +78,15 @@ async def apply_to_all(
             gid, before = left.popleft(), heard
             try:
                 ends[gid] = await action(gid)
+                heard += 1
             except Refusal as refusal:
                 answer = refusal.args[0]
                 troubles[gid] = answer.trouble
-                ends[gid] = "unanswered" if answer.status in (429, 503) else "refused"
+                if answer.status not in (429, 503):
+                    ends[gid] = "unanswered" if may_have_been_done(answer.status, answer.code) else "refused"
+                    heard += 1
             except Unreachable as error:
                 troubles[gid] = str(error)
-            heard += ends[gid] != "unanswered"
             if heard == before:
                 left.clear()  # the cluster is not responding, so the remaining requests would fail too
 

@@ -415,7 +415,7 @@ def tx(fake: tuple[FakeNode, str], capsys: pytest.CaptureFixture[str]) -> Tx:
         ((200, UNDECIDED), ["--wait", "none"], 0, ""),
         ((202, TXN), ["--wait", "ended"], 3, "still committing"),
         ((422, {"title": "Invalid", "detail": "participant 'a' is not registered"}), [], 1, "'a' is not registered"),
-        ((500, "oops"), [], 1, "status 500"),
+        ((500, "oops"), [], 3, "status 500"),
         ((500, {"code": "internal", "detail": "The request may have taken effect"}), [], 3, "may have taken effect"),
     ],
 )
