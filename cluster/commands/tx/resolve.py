@@ -5,7 +5,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from ...http_client import Caller, Unreachable
+from outlast.coordinator.reading.json_text import json_plain, json_value
+from outlast.coordinator.reading.references import Misread, filled
+
+from ...http_client import MAX_ANSWER_BYTES, Caller, Unreachable
 from ...response_checks import NotANode, participant, transaction
 from ..nodes import add_participant_access, participant_access, participant_tokens, with_nodes
 from ..options import show_examples
@@ -50,7 +53,6 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
     before = await _look_up(caller, arguments.gid)
     if before is not None and _declines_to_skip_step(arguments, before):
         return complain("nothing was recorded", FAILED)
-    had_ended = before is not None and is_saga(before) and before["ended_at"] is not None
     path = path_to(arguments.gid, "/resolve")
     body = {"branch": arguments.branch, "outcome": arguments.outcome, "note": arguments.note}
     answer = await caller.anywhere("POST", path, body=body, within_s=PATIENCE_S)
@@ -83,7 +85,7 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
             f"the step: check whether {name} has done the work, and otherwise do it manually"
         )
         return _report(arguments, txn, told, said, UNKNOWN)
-    return await _tell(arguments, caller, txn, name, token=own.get(name, common), ca=ca, had_ended=had_ended)
+    return await _tell(arguments, caller, txn, name, token=own.get(name, common), ca=ca, before=before or txn)
 
 
 def _declines_to_skip_step(arguments: argparse.Namespace, txn: dict[str, Any]) -> bool:
@@ -128,12 +130,65 @@ async def _look_up(caller: Caller, gid: str) -> dict[str, Any] | None:
     return transaction(answer) if answer.status == 200 else None
 
 
-async def _lacks_record(direct: Caller, url: str, gid: str, step: str) -> bool:
-    """Whether a participant reports that it has no record of a step. Raises `Unreachable`."""
-    answer = await direct.once("GET", f"{url}/branches?gid={gid}", within_s=PATIENCE_S)
-    lists_steps = answer.status == 200 and isinstance(answer.body, dict) and answer.body.get("steps") is True
-    rows = answer.body.get("branches") if lists_steps else None
-    return isinstance(rows, list) and not any(isinstance(row, dict) and row.get("branch") == step for row in rows)
+def _message(txn: dict[str, Any], name: str, outcome: str) -> dict[str, Any]:
+    """The body of the `commit`, `abort` or `undo` for the branch `name`.
+
+    The API does not show the votes of an aborting transaction. Only a result or a contradiction proves that the
+    participant has acknowledged the work.
+    """
+    branches = {row["branch"]: row for row in txn["branches"]}
+    branch = branches.get(name, {})
+    body = {"gid": txn["gid"], "branch": name, "epoch": txn["epoch"]}
+    if is_saga(txn):
+        body |= {"payload": _payload(branch, branches), "result": branch.get("result")}
+        acknowledged = "result" in branch or "heuristic" in branch or branch.get("state") == "started"
+    else:
+        acknowledged = outcome == txn["decision"] == "abort" and branch.get("heuristic") == "unknown"
+    return body | {"acknowledged": True} if acknowledged else body
+
+
+def _payload(step: dict[str, Any], steps: dict[str, dict[str, Any]]) -> Any:
+    """The payload of a step's `do`, or None if the cluster no longer has it or a result that it refers to."""
+
+    def result_of(name: str) -> bytes:
+        if name not in steps or (steps[name].get("reason") and "result" not in steps[name]):
+            raise Misread(f"the result of {name} was not kept")
+        return json_plain(steps[name].get("result"))
+
+    try:
+        return json_value(filled(json_plain(step.get("payload")), result_of, MAX_ANSWER_BYTES))
+    except Misread:
+        return None
+
+
+async def _lacks_record(direct: Caller, url: str, txn: dict[str, Any], branch: str) -> bool:
+    """Whether a participant reports that it has no record of a branch.
+
+    Participants need not support the query. Its failure raises `Unreachable` only if the saga has ended, because the
+    record has then probably been deleted.
+    """
+    try:
+        answer = await direct.once("GET", f"{url}/branches?gid={txn['gid']}", within_s=PATIENCE_S)
+    except Unreachable:
+        if is_saga(txn) and txn["ended_at"] is not None:
+            raise
+        return False
+    listing = answer.body if answer.status == 200 and isinstance(answer.body, dict) else {}
+    rows = listing.get("branches") if listing.get("steps" if is_saga(txn) else "known") is True else None
+    return isinstance(rows, list) and not any(isinstance(row, dict) and row.get("branch") == branch for row in rows)
+
+
+def _nothing_undone(txn: dict[str, Any], name: str) -> str:
+    if is_saga(txn):
+        return (
+            f"recorded, but {name} has compensated nothing: it has no record of the step. The step never ran, or its "
+            "record was lost, or deleted when the saga ended. If the step took effect and has not been compensated, "
+            "do that manually"
+        )
+    return (
+        f"recorded, but {name} has rolled back nothing: it has no record of the branch. If the branch made a TCC "
+        "reservation that has not been cancelled, do that manually"
+    )
 
 
 async def _tell(
@@ -144,16 +199,15 @@ async def _tell(
     *,
     token: str | None,
     ca: Path | None,
-    had_ended: bool,
+    before: dict[str, Any],
 ) -> int:
     """Send the recorded decision to the participant, because the nodes no longer do.
 
-    had_ended: the transaction is a saga that ended before this command. A participant that has deleted the saga's
-        records acknowledges a compensation without running it.
+    before: the transaction before the resolution, which can make the cluster discard the payloads.
     """
     answer = await caller.anywhere("GET", f"/v1/participants/{name}", within_s=PATIENCE_S)
     url = str(participant(answer)["url"])
-    body = {"gid": txn["gid"], "branch": arguments.branch, "epoch": txn["epoch"]}
+    body = _message(before, arguments.branch, arguments.outcome)
     call = "undo" if is_saga(txn) else arguments.outcome
     action = "compensation" if is_saga(txn) else arguments.outcome
     told: dict[str, Any] = {"participant": name, "status": None, "state": None, "trouble": None}
@@ -164,7 +218,8 @@ async def _tell(
     )
     try:
         async with Caller([url], token=token, ca=ca) as direct:
-            is_forgotten = had_ended and await _lacks_record(direct, url, txn["gid"], arguments.branch)
+            # A participant without a record can respond with 200, although it has undone nothing.
+            lacks_record = call != "commit" and await _lacks_record(direct, url, before, arguments.branch)
             heard = await direct.once("POST", f"{url}/{call}", body=body, within_s=PATIENCE_S)
     except Unreachable as error:
         told["trouble"], status = str(error), UNKNOWN
@@ -173,12 +228,13 @@ async def _tell(
         told["status"] = heard.status
         state = heard.body.get("state") if isinstance(heard.body, dict) else None
         told["state"] = state
-        if heard.status == 200 and is_forgotten:
-            told["trouble"], status = "the participant has no record of the step", UNKNOWN
-            said = (
-                f"recorded, but {name} has compensated nothing: it has no record of the step, and it deletes such "
-                "records once a saga has ended. If the step took effect and has not been compensated, do that manually"
-            )
+        if heard.status == 200 and lacks_record:
+            status, said = OK, _nothing_undone(txn, name)  # an ordinary branch without a record has no effects
+            if is_saga(txn) or "acknowledged" in body:
+                told["trouble"] = f"the participant has no record of the {'step' if is_saga(txn) else 'branch'}"
+                status = UNKNOWN
+        elif heard.status == 409 and state == "unknown" and call != "commit":
+            status, said = FAILED, _nothing_undone(txn, name)
         elif heard.status == 200:
             status, said = OK, f"recorded, and {name} has applied the {action}"
         elif heard.status == 409:
