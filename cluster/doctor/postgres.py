@@ -64,6 +64,9 @@ _STANDBYS_SQL: Final = """
 SELECT count(*)::int8 AS commits, coalesce(max(extract(epoch FROM clock_timestamp() - query_start)), 0)::float8 AS age_s
   FROM pg_stat_activity WHERE wait_event = 'SyncRep'
 """
+_VISIBILITY_SQL: Final = """
+SELECT NOT pg_has_role('pg_read_all_stats', 'USAGE'), (SELECT count(*) FROM pg_stat_replication)
+"""
 _STEPS_SQL: Final = """
 SELECT format('%I.outlast_step', n.nspname) FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
  WHERE c.relname = 'outlast_step' AND has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(n.oid, 'USAGE')
@@ -119,6 +122,8 @@ class PostgresFacts:
     """The facts collected from one PostgreSQL server, through one of its databases.
 
     unreplicated: the number of commits that wait for a synchronous standby, and the longest wait.
+    sessions_hidden: the user may not see what other users' sessions wait for, so `unreplicated` omits them.
+    standbys: the number of replication connections, which every user can see.
     trouble: the reason why the server could not be inspected.
     divergence: describes the hosts of the DSN that accept writes on different timelines, if there are any.
     steps_kept: by cluster, the number of step records unchanged for an hour, in the tables that the user may read.
@@ -130,6 +135,8 @@ class PostgresFacts:
     locks: Sequence[Lock] = ()
     waiters: Sequence[Waiter] = ()
     unreplicated: tuple[int, float] = (0, 0.0)
+    sessions_hidden: bool = False
+    standbys: int = 0
     steps_kept: Counter[str] = field(default_factory=Counter)
     has_several_hosts: bool = False
     divergence: str | None = None
@@ -187,6 +194,7 @@ async def _read(connection: Any, facts: PostgresFacts) -> None:
         ]
         commits, age_s = await connection.fetchrow(_STANDBYS_SQL)
         facts.unreplicated = commits, age_s
+        facts.sessions_hidden, facts.standbys = await connection.fetchrow(_VISIBILITY_SQL)
         for (table,) in await connection.fetch(_STEPS_SQL):
             old = f"SELECT cluster, count(*) FROM {table} WHERE changed_at < now() - interval '1 hour' GROUP BY cluster"  # noqa: S608  # quoted
             facts.steps_kept.update(dict(await connection.fetch(old)))
@@ -248,6 +256,20 @@ def judge(
             )
     report.findings += _settings(facts)
     report.findings += _failover(facts)
+    _note_hidden_sessions(facts, report)
+
+
+def _note_hidden_sessions(facts: PostgresFacts, report: Report) -> None:
+    """Report if `standby_away` could not be checked. That affects the exit status only if no standby is connected."""
+    shown = facts.settings
+    if not facts.sessions_hidden or not shown["synchronous_standby_names"] or shown["transaction_read_only"] == "on":
+        return
+    what = "the check for commits that wait for a standby could not run, because other users' sessions are hidden"
+    todo = "GRANT pg_read_all_stats to the doctor's database user"
+    if facts.standbys:
+        report.findings.append(finding(facts.where, Severity.INFO, "sessions_hidden", what, todo))
+    else:
+        report.note(facts.where, f"synchronous_standby_names is set but no standby is connected, and {what}; {todo}")
 
 
 def _status(held: Prepared, cluster: str | None, known: Mapping[str, TransactionStatus]) -> TransactionStatus:

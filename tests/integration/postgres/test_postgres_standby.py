@@ -8,7 +8,7 @@ from urllib.parse import quote
 import asyncpg
 import pytest
 
-from outlast.cluster.doctor.findings import Report
+from outlast.cluster.doctor.findings import Report, Status
 from outlast.cluster.doctor.postgres import judge, look
 from outlast.cluster.lab.servers.postgres import PostgresServer
 from outlast.cluster.lab.servers.server import server_folder
@@ -260,6 +260,31 @@ async def test_the_doctor_reports_commits_that_wait_for_the_standby(pair):
         assert not writing.done()
     await writing
     await writer.close()
+
+
+async def test_the_doctor_names_the_grant_that_it_needs_to_see_waiting_commits(pair):
+    await pair.primary.single("CREATE USER plain; CREATE USER monitor IN ROLE pg_read_all_stats")
+
+    async def examine(user):
+        report = Report()
+        judge(await look("db", pair.primary.dsn(user=user)), report, cluster=None, known={}, limit_s=60)
+        return report
+
+    assert not (await examine("monitor")).findings
+    report = await examine("plain")
+    assert (report.status, [each.code for each in report.findings]) == (Status.WELL, ["sessions_hidden"])
+    assert "GRANT pg_read_all_stats" in report.findings[0].todo
+
+    async def skipped_checks():
+        return (await examine("plain")).unseen
+
+    await pair.standby.kill()
+    try:
+        (skipped,) = await eventually(skipped_checks, "the standby is disconnected")
+    finally:
+        await pair.standby.start()
+        await pair.until_followed()
+    assert "GRANT pg_read_all_stats" in skipped.why
 
 
 async def test_connections_go_to_the_primary_only(pair, caplog):
