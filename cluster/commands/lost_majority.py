@@ -8,7 +8,7 @@ the same way.
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -29,6 +29,9 @@ from ..replication.voters.voter_status import listed
 
 _GENERATION: Final = re.compile(r"^generation *=.*\n", re.MULTILINE)
 _CLUSTER: Final = re.compile(r"^cluster *=.*\n", re.MULTILINE)
+
+_NODE_DATA: Final = ("log", "generation")
+"""The node's entries in its data directory. The log moves first, so that it is never left without its generation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -198,21 +201,48 @@ def save_backup(remains: Remains, file: Path, *, now_ms: int) -> CopyHeader:
     return header
 
 
-def set_aside(config: NodeConfig) -> Path | None:
-    """Rename the data directory, so that the node starts empty, and return the new path. Raises `ProcessTrouble`."""
+def must_stay(config: NodeConfig) -> bool:
+    """Whether renaming the data directory would take away the node's disk, its TOML file, or a configured file."""
+    if config.data.is_symlink() or config.data.is_mount():
+        return True
+    data = config.data.resolve()
+    needed = [path.absolute() for path in _paths_in(config) if path is not config.data]
+    # A path can be a link in the directory, or a link to a file in the directory.
+    return any(each.resolve().is_relative_to(data) for path in needed for each in (path, path.parent))
+
+
+def _paths_in(setting: object) -> Iterator[Path]:
+    if isinstance(setting, Path):
+        yield setting
+    elif is_dataclass(setting):
+        for each in fields(setting):
+            yield from _paths_in(getattr(setting, each.name))
+
+
+def set_aside(config: NodeConfig, *, in_place: bool = False) -> Path | None:
+    """Rename the data directory, so that the node starts empty, and return the new path. Raises `ProcessTrouble`.
+
+    in_place: keep the directory, and move the node's data into a new subdirectory.
+    """
     if not config.data.exists():
         return None
+    stem = config.data / "data" if in_place else config.data
     for number in range(1, 1000):
-        aside = config.data.with_name(
-            f"{config.data.name}.generation-{config.generation}" + (f".{number}" if number > 1 else "")
-        )
+        aside = stem.with_name(f"{stem.name}.generation-{config.generation}" + (f".{number}" if number > 1 else ""))
         if not aside.exists():
             break
     try:
-        config.data.rename(aside)
+        if in_place:
+            aside.mkdir(mode=0o700)
+            for name in _NODE_DATA:
+                if (config.data / name).exists():
+                    (config.data / name).rename(aside / name)
+                    _sync_folder(aside)
+        else:
+            config.data.rename(aside)
         _sync_folder(aside.parent)
     except OSError as error:
-        raise ProcessTrouble(f"{config.data} cannot be renamed to {aside.name}: {error.strerror}") from error
+        raise ProcessTrouble(f"the data in {config.data} cannot be moved to {aside}: {error.strerror}") from error
     return aside
 
 

@@ -16,7 +16,7 @@ from ..local.cluster import LocalCluster, NotRunning
 from ..local.process import ProcessTrouble
 from ..response_checks import NODE, fits
 from .backup import add_wait, await_reconciliation, read_backup, status_lines, upload_backup, warn_of_doubtful_data
-from .lost_majority import Remains, backup_name, choose, examine, note_generation, save_backup, set_aside
+from .lost_majority import Remains, backup_name, choose, examine, must_stay, note_generation, save_backup, set_aside
 from .options import add_data, add_json, show_examples
 from .terminal import FAILED, OK, UNKNOWN, complain, print_json
 
@@ -90,6 +90,12 @@ def _tell(arguments: argparse.Namespace, remains: list[Remains], chosen: Remains
     _say(arguments, f"{source}: {chosen.config.node}. {_MAY_BE_LOST[0].upper()}{_MAY_BE_LOST[1:]}")
 
 
+def _moved(config: NodeConfig, aside: Path) -> str:
+    if aside.parent == config.data:
+        return f"the node's data was moved to {aside}"
+    return f"{config.data} was renamed to {aside.name}"
+
+
 def _only_said(arguments: argparse.Namespace, report: dict[str, Any]) -> int:
     if arguments.json:
         print_json(report)
@@ -128,9 +134,9 @@ async def _recover_local(arguments: argparse.Namespace) -> int:
     for config in configs:
         note_generation(arguments.data / config.node / "node.toml", generation)
     for config in configs:
-        aside = set_aside(config)
+        aside = set_aside(config, in_place=must_stay(config))
         if aside is not None:
-            _say(arguments, f"{config.node}: {config.data} was renamed to {aside.name}")
+            _say(arguments, f"{config.node}: {_moved(config, aside)}")
     leader = await cluster.start_rest()
     _say(arguments, f"generation {generation} of {cluster.name} is running; {leader.node} leads")
     report |= {"copy": str(file), "generation": generation}
@@ -191,20 +197,24 @@ def _recover_one(arguments: argparse.Namespace) -> int:
     if not arguments.force:
         return _only_said(arguments, report)
     now_ms = time.time_ns() // 1_000_000
-    file = backup_name(config.data.absolute().parent, now_ms)
+    in_place, data = must_stay(config), config.data.absolute()
+    # The parent of a mount point or of the node's own directory is often not writable.
+    file = backup_name(data if in_place and not data.is_symlink() else data.parent, now_ms)
     save_backup(chosen, file, now_ms=now_ms)
     header, _size = read_backup(file)
-    aside = set_aside(config)
+    aside = set_aside(config, in_place=in_place)
     generation = config.generation + 1
     nodes = ", ".join(peer.id for peer in config.nodes)
+    clear = "move `log` and any `generation` file out of" if in_place else "rename"
+    empty = "without its old data" if in_place else "with an empty data directory"
     steps = [
         f"In the TOML files of all nodes ({nodes}), and in any master copy, set: generation = {generation}",
         (
             "If a machine is permanently gone, put the address of its replacement in its [[nodes]] entry, or remove "
             "the entry. Every listed node becomes a voter. Keep at least three: a single node cannot add others later"
         ),
-        "On every other machine, stop the node and rename its data directory, if it has one; delete nothing",
-        "Start every node with an empty data directory; the new cluster forms once all of them are running",
+        f"On every other machine, stop the node and {clear} its data directory, if it has one; delete nothing",
+        f"Start every node {empty}; the new cluster forms once all of them are running",
         f"outlast restore {file} --url {config.me.url}{_credential_options(config)}",
     ]
     if arguments.json:
@@ -212,12 +222,13 @@ def _recover_one(arguments: argparse.Namespace) -> int:
         return OK
     print(f"saved to {file}: {header.transactions} transactions, {header.undecided} undecided")
     if aside is not None:
-        print(f"{config.data} was renamed to {aside.name}")
+        print(_moved(config, aside))
     print("Remaining steps:")
     for number, step in enumerate(steps, start=1):
         print(f"  {number}. {step}")
     if intact and aside is not None:
-        complain(f"to cancel this recovery, skip the steps, rename {aside} back, and start the node", OK)
+        undo = "move the contents of" if in_place else "rename"
+        complain(f"to cancel this recovery, skip the steps, {undo} {aside} back, and start the node", OK)
     return OK
 
 

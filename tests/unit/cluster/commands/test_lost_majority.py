@@ -320,6 +320,32 @@ async def test_recovery_from_the_configuration_of_one_node(
     assert "nothing to recover from" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("layout", ["current directory", "contains node.toml", "contains the secret", "symlink"])
+async def test_recovery_leaves_a_shared_or_linked_data_directory_in_place(folders, tmp_path, monkeypatch, layout):
+    data = folders[0].data
+    (data / "generation").write_text("1")
+    second, third = free_ports(2)
+    text = TOML.replace(":7002", f":{second}").replace(":7003", f":{third}")
+    file = tmp_path / "node.toml"
+    if layout == "symlink":
+        (tmp_path / "data").symlink_to(data)
+    elif layout == "contains the secret":
+        (data / "secret").write_text("0123456789abcdef")
+        (data / "secret").chmod(0o600)
+        text = text.replace('"data"', '"n1"').replace('secret = "0123456789abcdef"', 'secret_file = "n1/secret"')
+    else:
+        file, text = data / "node.toml", text.replace('"data"', '"."')
+    file.write_text(text)
+    monkeypatch.chdir(data if layout == "current directory" else tmp_path)
+
+    assert await asyncio.to_thread(main, ["recover", "--force", "--config", str(file.relative_to(Path.cwd()))]) == 0
+
+    config = NodeConfig.load(file)
+    assert config.data.samefile(data)
+    assert sorted(os.listdir(data / "data.generation-1")) == ["generation", "log"]
+    claim(replace(config, generation=2))
+
+
 async def test_a_log_that_was_cut_short_can_be_recovered_but_is_no_part_of_a_majority(folders) -> None:
     cut, intact, unknown = folders
     (segment,) = (cut.data / "log").glob("*.segment")
