@@ -8,7 +8,7 @@ from math import inf
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from outlast.coordinator.client.attempts import first_try, key_of_try
+from outlast.coordinator.client.attempts import MAX_SEARCHED_ATTEMPTS, first_try, key_of_try
 from outlast.coordinator.client.client import MAX_KEY
 from outlast.coordinator.config import ConfigError
 from outlast.coordinator.protocol.transaction import State
@@ -76,22 +76,25 @@ async def require_subscribed(caller: Caller, topic: str) -> None:
 async def attempts_with_key(caller: Caller, key: str) -> list[dict[str, Any]]:
     """The transaction that has exactly this idempotency key, if any, followed by its later attempts.
 
-    `submit(..., tries=N)` makes a new attempt after each retryable abort.
+    `submit(..., tries=N)` makes a new attempt after each retryable abort. The attempts' keys can expire in any order,
+    so the search continues past missing keys, as far as the client's own search does.
     """
     attempts: list[dict[str, Any]] = []
-    next_key = key
     original, number = first_try(key, inf)  # the user may have copied the key of a later attempt
-    while len(next_key) <= MAX_KEY and (txn := await _find_key(caller, next_key)) is not None:
-        attempts.append(txn)
-        if not txn.get("retryable"):
+    while len(next_key := key_of_try(original, number)) <= MAX_KEY:
+        if (txn := await _find_key(caller, next_key)) is not None:
+            attempts.append(txn)
+            if not txn.get("retryable"):
+                break
+        elif number >= MAX_SEARCHED_ATTEMPTS:
             break
-        next_key = key_of_try(original, number + len(attempts))
+        number += 1
     return attempts
 
 
 def mention_latest_attempt(key: str, attempts: Sequence[Mapping[str, Any]]) -> None:
-    """Say on stderr if there are several attempts, because the latest one has a different key than the user gave."""
-    if len(attempts) > 1:
+    """Say on stderr if the latest attempt has a different key than the user gave."""
+    if len(attempts) > 1 or attempts[-1].get("key") not in (None, key.strip()):
         print(
             f"outlast: the client has retried the transaction with the key {key}. The latest attempt is "
             f"{attempts[-1]['gid']}",
