@@ -74,7 +74,7 @@ class Transaction:
     """An InnoDB transaction.
 
     connection: the connection ID, or 0 once the connection that prepared the transaction has closed.
-    prepared: whether it is known to be prepared; False may also mean that the monitor omitted it.
+    prepared: whether it is prepared, or None if the monitor omitted it.
     """
 
     id: int
@@ -82,7 +82,7 @@ class Transaction:
     age_s: float
     rows: int = 0
     query: str | None = None
-    prepared: bool = False
+    prepared: bool | None = None
 
 
 @dataclass(slots=True, kw_only=True)
@@ -162,10 +162,10 @@ async def look(where: str, dsn: str) -> MariaDbFacts:
                 age_s=age_s,
                 rows=int(row[3]),
                 query=row[4],
-                prepared=bool(prepared),
+                prepared=None if prepared is None else bool(prepared),
             )
             for row in rows
-            for age_s, prepared in [told.get(int(row[0]), (float(row[2]), ""))]
+            for age_s, prepared in [told.get(int(row[0]), (float(row[2]), None))]
         ]
         facts.transactions = [each for each in found if each.connection != session.id]
         try:
@@ -217,9 +217,13 @@ def holders(facts: MariaDbFacts) -> list[tuple[Transaction, tuple[Xid, ...]]]:
     """Pair each prepared InnoDB transaction with its candidate names. A single name is a certain match."""
     if facts.flavor.detaches:
         return _detached_holders(facts)
-    by_connection = {each.connection: each for each in facts.transactions if each.connection}
+    # A restarted server reuses connection IDs. The ID in a recovered branch's name may now belong to a connection that
+    # has prepared nothing, or another branch.
+    by_connection = {
+        each.connection: each for each in facts.transactions if each.connection and each.prepared is not False
+    }
+    claims: dict[int, list[Xid]] = {}
     disconnected = [each for each in facts.transactions if not each.connection]
-    certain: list[tuple[Transaction, tuple[Xid, ...]]] = []
     left: list[Xid] = []
     foreign: list[Xid] = []
     for xid in facts.prepared:
@@ -227,17 +231,19 @@ def holders(facts: MariaDbFacts) -> list[tuple[Transaction, tuple[Xid, ...]]]:
         if its is None:
             foreign.append(xid)
         elif its.owner in by_connection:
-            certain.append((by_connection[its.owner], (xid,)))
+            claims.setdefault(its.owner, []).append(xid)
         else:
             left.append(xid)
+    connected = [(by_connection[owner], tuple(xids)) for owner, xids in claims.items()]
+    contested = [xid for xids in claims.values() if len(xids) > 1 for xid in xids]
     # If there are as many disconnected transactions as unmatched Outlast names, other programs' branches must still be
     # connected.
     names = tuple(left) if len(disconnected) == len(left) else (*left, *foreign)
-    taken = [holder for holder, _ in certain]
+    taken = [holder for holder, _ in connected]
     others = [each for each in facts.transactions if each.prepared and each.connection and each not in taken]
     if len(disconnected) == len(left) and len(others) == len(foreign) == 1:
-        certain.append((others[0], (foreign[0],)))
-    return certain + [(each, names) for each in disconnected]
+        connected.append((others[0], (foreign[0],)))
+    return connected + [(each, (*names, *contested)) for each in disconnected]
 
 
 def _detached_holders(facts: MariaDbFacts) -> list[tuple[Transaction, tuple[Xid, ...]]]:

@@ -727,6 +727,17 @@ def test_an_ambiguous_mariadb_holder_lists_all_candidates():
     assert (table.code, table.about) == ("waits_for_table", ("11",))
 
 
+@pytest.mark.parametrize("newer", [[], [Xid(b"shop-1-9_rwiaduz_42", b"orders")]], ids=["working", "prepared"])
+def test_a_connection_whose_id_was_reused_after_a_restart_is_not_the_owner(newer):
+    transactions = [trx(1), trx(2, 42, age_s=70.0, prepared=bool(newer))]
+    facts = MariaDbFacts(where="db", settings=MARIADB, prepared=[OURS, *newer], transactions=transactions)
+    report = Report()
+    known = {"shop-1-7": TransactionStatus(kind=GidStatus.UNKNOWN)}
+    mariadb.judge(facts, report, cluster="shop", known=known, limit_s=60)
+    assert not any("KILL" in each.todo for each in report.findings)
+    assert any(OURS.sql in each.what and "for 100 s" in each.what for each in report.findings)
+
+
 def test_the_advice_is_to_kill_the_owning_connection_first():
     facts = MariaDbFacts(where="db", settings=MARIADB, prepared=[OURS], transactions=[trx(1, 42)])
     report = Report()
