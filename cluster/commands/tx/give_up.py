@@ -15,7 +15,7 @@ from ..options import show_examples
 from ..terminal import FAILED, OK, USAGE, complain
 from ..times import a_date
 from .bulk import EACH_WITHIN_S, FAILURES, apply_to_all, objection, some
-from .listing import pages, require_registered, require_subscribed
+from .listing import filters_of, pages, require_registered, require_subscribed
 from .output import a_key, event_keys_of, path_to
 
 _RESULTS: Final = {
@@ -93,7 +93,7 @@ def _filters(arguments: argparse.Namespace) -> str:
 
 async def _undelivered(arguments: argparse.Namespace, caller: Caller, *, stuck: bool) -> dict[str, dict[str, Any]]:
     """The sagas of the selected events that wait for their subscriber, by gid. stuck: only those that are stuck."""
-    query = {name: getattr(arguments, name) for name in ("participant", "since", "until")}
+    query = filters_of(arguments)
     states = ["stuck"] if stuck else ["committing", "preparing"]  # a batch is undecided until it is handled
     return {
         txn["gid"]: txn

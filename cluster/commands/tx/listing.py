@@ -47,7 +47,7 @@ def add_filters(command: argparse.ArgumentParser) -> None:
 
 def filters_of(arguments: argparse.Namespace) -> dict[str, str]:
     """The filters as query parameters. Raises `ConfigError` if `--until` is before `--since`."""
-    filters = {name: given for name in _FILTERS if (given := getattr(arguments, name)) is not None}
+    filters = {name: given for name in _FILTERS if (given := getattr(arguments, name, None)) is not None}
     if filters.get("until", "~") < filters.get("since", ""):  # before 20:40, "20:40" means yesterday
         raise ConfigError(f"--until means {filters['until']}, which is before --since: add a date, or omit --until")
     return filters

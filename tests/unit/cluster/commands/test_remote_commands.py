@@ -61,3 +61,8 @@ def test_participants_are_registered_moved_and_removed(outlast):
     assert "stock" in outlast("participants", "remove", "stock", status=1)
     assert "stock" in outlast("participants", "move", "stock", "http://127.0.0.1:7202", status=1)
     assert "whitespace" in outlast("participants", "register", "stock", "http://127.0.0.1:72 01", status=1)
+
+
+@pytest.mark.parametrize("command", ["list", "give-up"])
+def test_a_reversed_time_range_is_rejected(outlast, command):
+    assert "which is before --since" in outlast("tx", command, "--since", "1h", "--until", "2h", status=2)
