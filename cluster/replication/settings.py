@@ -63,6 +63,8 @@ class RaftSettings:
     """How long to wait before retrying a snapshot that could not be written, for example on a full disk."""
     unsynced_bytes_max: int = 16 * 1024 * 1024
     """New proposals are refused while this many bytes are waiting to be synced."""
+    disk_stall_s: float = 10.0
+    """A leader whose disk completes no write for this long transfers its leadership."""
     apply_entries_max: int = 1000
     """How many entries are applied before yielding to the event loop."""
     apply_bytes_max: int = 64 * 1024
@@ -79,6 +81,7 @@ class RaftSettings:
         assert self.backlog_wait_s >= 0
         assert self.proposal_timeout_s > self.leader_fallback_s
         assert self.transfer_timeout_s > 0
+        assert self.disk_stall_s > 0
         assert min(self.max_command_bytes, self.proposals_max, self.append_bytes_max) >= 1
         assert min(self.append_entries_max, self.apply_entries_max, self.apply_bytes_max) >= 1
         assert min(self.unsynced_bytes_max, self.backlog_entries_max, self.snapshot_log_bytes) >= 1

@@ -7,7 +7,8 @@ from collections.abc import Callable
 class VirtualWriterLoop:
     """Runs the writer's rounds in virtual time. A round begins on request, and takes effect `delay_s()` later.
 
-    Writes that arrive meanwhile wait for the next round, as on a real disk. A node that dies stops this loop first.
+    Writes that arrive meanwhile join the round, whereas on a real disk they would wait for the next one. A node that
+    dies stops this loop first.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, delay_s: Callable[[], float]) -> None:

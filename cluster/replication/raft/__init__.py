@@ -11,6 +11,7 @@
 | `proposals.py` | tracks pending proposals and their deadlines |
 | `prevote.py` | polls the other nodes before an election, so that no healthy leader is deposed |
 | `leader_transfer.py` | changes the leader without waiting for an election timeout |
+| `disk_stall.py` | notices a hung disk, so that the leader can hand over |
 | `snapshot.py` | stores snapshots on disk |
 | `compaction.py` | decides when to take a snapshot, and how much of the log to keep |
 | `snapshot_transfer.py` | sends a snapshot to a node that is far behind |

@@ -33,6 +33,7 @@ from ..storage.journal import JournalHandlers
 from ..voters.status_file import Marker
 from ..voters.voter_status import VoterStatus, joined_in, unlisted
 from .compaction import Compaction
+from .disk_stall import DiskStall
 from .guard import MessageGuard
 from .holdback import ACKNOWLEDGEMENT
 from .joining import Membership, read_marker
@@ -118,6 +119,8 @@ class RaftLog:
         self._orphaned = False
         self._ended: str | None = "not started"
         self._leaving: asyncio.Task[None] | None = None
+        self._disk_stall = DiskStall(self._settings.disk_stall_s)
+        self._stall_transfer: asyncio.Task[bool] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._woken = False
         self._turned_s = 0.0
@@ -341,7 +344,7 @@ class RaftLog:
             await self._catch_up.stop()
         under_way = [] if self._compaction is None else [self._compaction.task]
         under_way += [] if self._membership is None else [self._membership.task]
-        tasks = [task for task in under_way if task is not None]
+        tasks = [task for task in (*under_way, self._stall_transfer) if task is not None]
         if tasks:
             await asyncio.wait(tasks)
         if self._replica is not None:
@@ -565,7 +568,19 @@ class RaftLog:
             membership.ask_again(now_s)
         membership.keep()
         compaction.take_if_due(now_s)
+        self._check_disk(replica, now_s)
         self.wake()
+
+    def _check_disk(self, replica: Replica, now_s: float) -> None:
+        journal = self._journal
+        assert journal is not None
+        if not self._disk_stall.is_due(journal, now_s) or journal.full is not None:
+            return
+        _log.warning("%s: the disk has not completed a write for %g s", self._node, self._settings.disk_stall_s)
+        # An entry that has committed without this disk shows that the other nodes form a working majority.
+        is_dispensable = replica.leads() and replica.commit_index > journal.durable_index
+        if is_dispensable and (self._stall_transfer is None or self._stall_transfer.done()):
+            self._stall_transfer = asyncio.get_running_loop().create_task(self.transfer())
 
     def _turn(self) -> None:
         self._woken = False

@@ -476,7 +476,15 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
             and message["term"] > self.term
             and (message["last_log_term"], message["last_log_index"]) >= last
             and not self._has_leader()
+            and not self._is_syncing_term()
         )
+
+    def _is_syncing_term(self) -> bool:
+        """Whether the term or vote is waiting for the disk.
+
+        Another election would discard that vote. If syncs took longer than the election timeout, none would ever end.
+        """
+        return self._journal.term_position > self._journal.durable_position
 
     def _has_leader(self) -> bool:
         leader = self._SyncObj__raftLeader
@@ -492,6 +500,8 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
         if not self._peers or self._SyncObj__transferInProgress:
             return True
         now_s = stock.monotonicTime()
+        if self._is_syncing_term():
+            self._SyncObj__raftElectionDeadline = now_s + self._SyncObj__generateRaftTimeout()
         if self._SyncObj__raftElectionDeadline >= now_s:
             return False
         if self.has_backlog():
