@@ -83,7 +83,9 @@ class Housekeeper:
     def round(self) -> float:
         """Do what is due; return in how many seconds to call this again."""
         pause_s = self.config.timing.housekeeping_s
-        if self.may_forget() and not self._forgetting and not self._keeps_all():
+        if self._forgetting:
+            pause_s = min(pause_s, NEXT_PIECE_S)  # a full pause after each batch would cap the rate of expiry
+        elif self.may_forget() and not self._keeps_all():
             pause_s = self._forget()
         if self.leads():
             self.tell_time()

@@ -332,10 +332,10 @@ class LedgerState:
         recent end, because an old saga may have ended only a moment ago.
         """
         latest = self.time.latest_end(before)
-        for number, packed in self._table.items():
+        for number, packed in self._table.ended():
             if floor is not None and number > floor:
                 return
-            if packed is None or number in self.kept:
+            if number in self.kept:
                 continue
             ended_at = ended_at_of(packed)
             if ended_at <= before or ended_at > latest:

@@ -12,7 +12,7 @@ of plain bytes. That takes about 40 bytes per key, whatever its length, and cost
 import hashlib
 from collections.abc import Iterator
 from functools import lru_cache
-from typing import Final
+from typing import Final, cast
 
 _BITS: Final = 10
 _MASK: Final = (1 << _BITS) - 1
@@ -44,6 +44,8 @@ class Rows:
         self._chunks: dict[int, Chunk] = {}
         self._live: dict[int, int] = {}
         """How many rows each chunk has."""
+        self._ended: dict[int, int] = {}
+        """For each chunk, a bit mask of the positions whose rows are not None."""
         self._frozen: set[int] = set()
         """Chunks that a snapshot may still read."""
         self._count = 0
@@ -81,6 +83,9 @@ class Rows:
             chunk = self._own(place)
         if row is not None:
             self.size += len(row)
+            self._ended[place] |= 1 << at
+        else:
+            self._ended[place] &= ~(1 << at)
         if isinstance(chunk, dict):
             if at in chunk:
                 self.size -= len(chunk[at] or b"")
@@ -111,9 +116,10 @@ class Rows:
         self._count -= 1
         self._live[place] -= 1
         if not self._live[place]:
-            del self._chunks[place], self._live[place]
+            del self._chunks[place], self._live[place], self._ended[place]
             self._frozen.discard(place)
             return row
+        self._ended[place] &= ~(1 << (number & _MASK))
         chunk = self._own(place)
         if isinstance(chunk, dict):
             del chunk[number & _MASK]
@@ -123,18 +129,24 @@ class Rows:
         chunk[number & _MASK] = _ABSENT
         while isinstance(chunk[-1], _Absent):
             chunk.pop()
-        if self._live[place] <= _FEW < len(chunk) // 4:
-            self._chunks[place] = {at: left for at, left in enumerate(chunk) if not isinstance(left, _Absent)}
+        self._shrink_if_sparse(place)
         return row
+
+    def _shrink_if_sparse(self, place: int) -> None:
+        chunk = self._chunks[place]
+        if self._live[place] <= _FEW < len(chunk) // 4 and isinstance(chunk, list):
+            self._chunks[place] = {at: left for at, left in enumerate(chunk) if not isinstance(left, _Absent)}
 
     def _own(self, place: int) -> Chunk:
         """The chunk, ready to be changed."""
         chunk = self._chunks.get(place)
         if chunk is None:
-            ascends = place > next(reversed(self._chunks), -1)
-            self._live[place] = 0
+            last = next(reversed(self._chunks), -1)
+            if 0 <= last < place:
+                self._shrink_if_sparse(last)  # the rows of a snapshot arrive with gaps
+            self._live[place] = self._ended[place] = 0
             chunk = self._chunks[place] = []
-            if not ascends:
+            if place < last:
                 self._chunks = dict(sorted(self._chunks.items()))
         elif place in self._frozen:
             self._frozen.discard(place)
@@ -148,6 +160,16 @@ class Rows:
         """Numbers and rows, ascending."""
         for place, chunk in self._chunks.items():
             yield from rows_of(place, chunk)
+
+    def ended(self) -> Iterator[tuple[int, bytes]]:
+        """Like `items`, without the rows that are None. Those cost no time, although there may be 100,000."""
+        for place, chunk in self._chunks.items():
+            left = self._ended[place]
+            while left:
+                lowest = left & -left
+                left ^= lowest
+                at = lowest.bit_length() - 1
+                yield (place << _BITS) + at, cast("bytes", chunk[at])
 
     def __reversed__(self) -> Iterator[int]:
         return self.descending()
@@ -185,7 +207,7 @@ class Rows:
         """An independent map."""
         self._frozen = set(self._chunks)
         copy = Rows()
-        copy._chunks, copy._live = dict(self._chunks), dict(self._live)
+        copy._chunks, copy._live, copy._ended = dict(self._chunks), dict(self._live), dict(self._ended)
         copy._frozen, copy._count, copy.size = set(self._chunks), self._count, self.size
         return copy
 

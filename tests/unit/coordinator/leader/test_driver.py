@@ -1014,6 +1014,16 @@ async def test_transactions_expire_in_batches_after_the_retention_time(
         assert await outcome_of(led, gids[-1]) is Gone
 
 
+async def test_a_slow_batch_of_expiries_does_not_delay_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outlast.coordinator.leader.housekeeping.NEXT_PIECE_S", 0.001)
+    async with on_hand(configs(NODES)[0], FakeClock()) as led:
+        await led.led()
+        housekeeper = led.driver._housekeeper
+        assert housekeeper.round() > 0.001
+        housekeeper._forgetting = True
+        assert housekeeper.round() == 0.001
+
+
 async def test_transactions_below_a_floor_raised_by_a_restore_expire_in_batches_too(
     null: Participant, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -47,6 +47,8 @@ def test_rows_are_a_map_and_frozen_chunks_never_change(steps: list[tuple[str, in
         elif what == "copy":
             frozen.append((rows.copy().freeze(), dict(model)))
         assert list(rows.items()) == list(model.items())
+    ended = [(number, row) for number, row in model.items() if row is not None]
+    assert list(rows.ended()) == list(rows.copy().ended()) == ended
     assert list(rows) == list(model)
     assert list(reversed(rows)) == list(reversed(model))
     for below in (0, newest // 2, newest, newest + 1, newest + 5000):
@@ -132,3 +134,13 @@ def test_keys_in_one_bucket_are_told_apart(monkeypatch: pytest.MonkeyPatch) -> N
     for number in range(0, 300, 2):
         del keys[str(number)]
     assert [number for number in range(300) if str(number) in keys] == list(range(1, 300, 2))
+
+
+def test_scattered_open_sagas_from_a_snapshot_cost_little_memory_and_no_scan() -> None:
+    rows = Rows()
+    for number in range(0, 100_000, 500):
+        rows[number] = None
+    assert sum(map(getsizeof, rows._chunks.values())) < 300 * len(rows)
+    rows[99_500] = b"over"
+    rows._chunks |= dict.fromkeys(range(90))  # reading one of these would raise
+    assert list(rows.ended()) == [(99_500, b"over")]
