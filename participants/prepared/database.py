@@ -275,10 +275,16 @@ class PreparedDatabase(ABC):
         return {str(name): Horizon(epoch=int(epoch), floor=int(floor)) for name, epoch, floor in rows}
 
     async def highest(self) -> Mapping[str, int]:
-        """Returns the highest gid number of each cluster, among rows and prepared branches. Scans the whole table."""
-        find = f"SELECT cluster, max(number) FROM {self._branches} GROUP BY cluster"  # noqa: S608  # no user input
+        """Returns the highest gid number of each cluster, among rows and prepared branches."""
+        # One index lookup per cluster. GROUP BY would scan the table, which is huge while the floor is held.
+        select = f"SELECT cluster, number FROM {self._branches}"  # noqa: S608  # no user input
+        last = "ORDER BY cluster DESC, number DESC LIMIT 1"
+        rows = []
         async with self.connections.borrow("cannot read the branch records", Rank.LISTING) as connection:
-            rows = await connection.rows(find)
+            found = await connection.rows(f"{select} {last}")
+            while found:
+                rows.append(found[0])
+                found = await connection.rows(f"{select} WHERE cluster < %s {last}", (str(found[0][0]),))
         return highest_of(rows, (key.gid for key in await self._ours()))
 
     async def save(self, horizons: Mapping[str, Horizon]) -> None:

@@ -14,6 +14,7 @@ access          decides where a server may listen, and authenticates callers
 problems        error responses
 intake          collects messages into batches for the resource manager
 outcomes        lets callers wait for the answers to their messages
+late_failures   keeps a failure that no caller has received, for the next retry
 resolver        asks the coordinators for the outcome of in-doubt branches
 discovery       discovers the current nodes of each cluster
 node_requests   the shared parts of requests to nodes

@@ -23,6 +23,7 @@ from outlast.coordinator.protocol.messages import (
     Answer,
     Commit,
     Contradicted,
+    Gid,
     Pending,
     Prepare,
     Prepared,
@@ -756,3 +757,9 @@ class PreparedContract:
         assert await bench.abort(gid) == acked(gid)
         assert await bench.manager.in_doubt() == []
         assert await bench.balance("ann") == 100
+
+    async def test_the_highest_number_of_every_cluster_is_found(self, bench):
+        for gid in ("a-1-9", "a-1-10", "z-1-3", "m-2-1", "m-1-7"):
+            assert await bench.abort(gid) == acked(gid)
+        highest = {gid[0]: Gid.parse(gid).number for gid in ("a-1-10", "m-2-1", "z-1-3")}
+        assert await bench.manager.database.highest() == highest
