@@ -105,6 +105,8 @@ class Caller:
         """How many connections have been opened."""
         self._counts_connections = counts_connections
         self.urls = tuple(url.rstrip("/") for url in urls)
+        self.last_responder = ""
+        """The URL of the node that gave `anywhere` its most recent final response."""
         self._token = token
         self._tls: ssl.SSLContext | bool = True if ca is None else trusting(ca)
         self._session: aiohttp.ClientSession | None = None
@@ -276,6 +278,7 @@ class Caller:
             else:
                 perhaps_heard = True
                 if last.status not in (429, 503):
+                    self.last_responder = url
                     return _conclusive(last, perhaps_done=perhaps_done)
                 perhaps_done |= changes and may_have_been_done(last.status, last.code)
                 said = f"; a node had responded earlier: {last.trouble}"

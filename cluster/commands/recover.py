@@ -239,7 +239,7 @@ def _credential_options(config: NodeConfig) -> str:
 
 
 async def _intact_majority(remains: Remains) -> list[str]:
-    """The nodes that are known to have their data, if they are a majority. Otherwise an empty list."""
+    """The voters that are known to have their data, if they are a majority. Otherwise an empty list."""
     config, log = remains.config, remains.log
 
     async def has_data(caller: Caller, url: str) -> bool:
@@ -260,4 +260,6 @@ async def _intact_majority(remains: Remains) -> list[str]:
     intact = [peer.id for peer, answer in zip(others, answers, strict=True) if answer]
     if log is not None and log.voter and not log.damaged:
         intact.append(config.node)
-    return sorted(intact) if others and len(intact) > len(config.nodes) // 2 else []
+    voters = log.members if log is not None and log.members else frozenset(peer.id for peer in config.nodes)
+    intact = sorted(voters.intersection(intact))
+    return intact if others and len(intact) > len(voters) // 2 else []

@@ -33,6 +33,6 @@ async def address(arguments: argparse.Namespace, caller: Caller) -> int:
     if arguments.json:
         print_json(made)
     else:
-        node = (made.get("url") or "").removesuffix(made["page"]) or caller.urls[0]
+        node = (made.get("url") or "").removesuffix(made["page"]) or caller.last_responder
         print(f"{node}{made['path']}\n{node}{made['page']}      web page, to send to a person")
     return OK

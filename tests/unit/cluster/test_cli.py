@@ -1,6 +1,7 @@
 """Tests the command line's arguments, output, error messages and exit statuses, without starting a cluster."""
 
 import ast
+import asyncio
 import io
 import itertools
 import json
@@ -22,6 +23,7 @@ from outlast.cluster.commands.terminal import Plain
 from outlast.cluster.commands.tx import wait_for
 from outlast.cluster.http_client import Caller, NotConnected, OtherScheme, Unreachable
 from outlast.cluster.local.layout import Running
+from outlast.cluster.local.ports import free_ports
 from outlast.cluster.local.process import Identity
 from outlast.coordinator.reading.json_text import json_bytes, json_value
 from tests import ROOT
@@ -589,6 +591,13 @@ async def test_a_step_is_completed(fake: tuple[FakeNode, str], tx: Tx) -> None:
     fake[0].answers = [(409, {"detail": "a of c-1-1 cannot be completed: it is done already"})]
     status, _, stderr = await tx("complete", "c-1-1", "a")
     assert (status, "it is done already" in stderr) == (1, True)
+
+
+async def test_a_signed_link_names_the_node_that_responded(fake, capsys):
+    fake[0].answers = [(200, {"path": "/v1/x", "page": "/#/x", "until": "2026-01-31T12:00:00.000Z"})]
+    urls = ["--url", f"http://127.0.0.1:{free_ports(1)[0]}", "--url", fake[1]]
+    assert await asyncio.to_thread(main, ["tx", "address", "c-1-1", "a", *urls]) == 0
+    assert capsys.readouterr().out.startswith(f"{fake[1]}/v1/x")
 
 
 async def test_the_signed_link_of_a_step_is_printed_in_full(fake: tuple[FakeNode, str], tx: Tx) -> None:

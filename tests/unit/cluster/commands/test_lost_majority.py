@@ -17,6 +17,7 @@ from outlast.cluster.commands.lost_majority import (
     save_backup,
     set_aside,
 )
+from outlast.cluster.commands.recover import _intact_majority
 from outlast.cluster.local.ports import free_ports
 from outlast.cluster.local.process import ProcessTrouble
 from outlast.cluster.replication.clock import SystemClock
@@ -361,3 +362,10 @@ async def test_a_log_that_was_cut_short_can_be_recovered_but_is_no_part_of_a_maj
 
     segment.write_bytes(b"X" + kept[1:])
     assert f"{segment} is damaged" in (await asyncio.to_thread(examine, cut)).trouble
+
+
+async def test_learners_do_not_count_when_the_command_looks_for_an_intact_majority(folders) -> None:
+    remains = await asyncio.to_thread(examine, folders[0])
+    alone = replace(remains, log=replace(remains.log, members=frozenset({folders[0].node})))
+    assert await _intact_majority(remains) == []
+    assert await _intact_majority(alone) == [folders[0].node]
