@@ -7,7 +7,19 @@ import pytest
 from outlast.cluster.lab.virtual.writer_loop import VirtualWriterLoop
 from tests.simulation.acknowledgements import acknowledged
 from tests.simulation.replicas import NODES, Cluster
-from tests.simulation.test_reconfiguration import found, leader_of
+
+
+async def leader_of(cluster):
+    await cluster.until(cluster.leader)
+    return cluster.leader()
+
+
+async def found(cluster):
+    for node in NODES:
+        await cluster.start(node)
+    await leader_of(cluster)
+    await acknowledged(cluster, 1)
+    await asyncio.sleep(1)  # in virtual time; every disk becomes idle
 
 
 @pytest.mark.parametrize("slow", [[0], [1], [0, 1]])

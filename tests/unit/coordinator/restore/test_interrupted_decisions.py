@@ -8,7 +8,7 @@ from outlast.participants.sqlite import SqliteManager
 from tests.support.nodes import free_ports
 from tests.support.waiting import eventually
 from tests.unit.coordinator.restore.life import Life
-from tests.unit.coordinator.restore.test_lost_approvals import Office, ended, step
+from tests.unit.coordinator.restore.office import Office, ended, step
 
 pytestmark = pytest.mark.slow
 

@@ -1,13 +1,9 @@
 """A restore infers an approval from later steps. Only the lost cluster knew the approval's result."""
 
-import sqlite3
-from contextlib import closing
 from itertools import product
-from typing import Any
 
 import pytest
 
-from outlast import Operations, Started
 from outlast.coordinator.ledger.found_sagas import found_saga
 from outlast.coordinator.protocol.invariants import check
 from outlast.coordinator.protocol.registry import owed_branches
@@ -15,42 +11,11 @@ from outlast.coordinator.protocol.transaction import Decision, StepKind, VoteKin
 from outlast.coordinator.reading.json_text import text_to_hash
 from outlast.coordinator.restore.reconcile import ParticipantRecords, RecordedStep
 from outlast.coordinator.restore.reconcile_sagas import decide_unseen_saga
-from outlast.participants.sqlite import SqliteManager
 from tests.support.waiting import eventually
 from tests.unit.coordinator.restore.life import Life
+from tests.unit.coordinator.restore.office import Office, ended, step
 
 WHOLE, FIELD = {"$result": "approval"}, {"$result": "approval", "at": "/cents"}
-
-operations = Operations()
-
-
-@operations.operation
-def work(branch, name: str, waits: bool, value: Any):
-    branch.execute("INSERT INTO work VALUES (?, ?)", (name, repr(value)))
-    return Started() if waits else None
-
-
-@work.undo
-def undo(branch, done: Any, name: str, waits: bool, value: Any):
-    branch.execute("DELETE FROM work WHERE name = ? AND value = ?", (name, repr(value)))
-
-
-def step(name, *, kind="step", waits=False, value=None):
-    payload = {"op": "work", "name": name, "waits": waits, "value": value}
-    return {"branch": name, "participant": "a", "kind": kind, "payload": payload}
-
-
-class Office:
-    """The participants of one cluster. Their databases outlive it."""
-
-    def __init__(self, folder, copy=b""):
-        self.folder, self.copy = folder, copy
-        schema = "CREATE TABLE IF NOT EXISTS work(name TEXT PRIMARY KEY, value TEXT) WITHOUT ROWID"
-        self.a, self.b = (SqliteManager(folder / f"{name}.db", operations, schema=schema) for name in "ab")
-
-    def work(self):
-        with closing(sqlite3.connect(self.folder / "a.db")) as database:
-            return {name for (name,) in database.execute("SELECT name FROM work")}
 
 
 async def until_started(life, gid, name):
@@ -78,11 +43,6 @@ async def lose_after_approval(folder, *later):
         await answer(life, gid, "approval", {"result": {"cents": 100}})
         await until_started(life, gid, "review")
     return gid, Office(folder, office.copy)
-
-
-async def ended(life, gid):
-    await eventually(lambda: life.node.node.ledger.get(gid).ended_at is not None)
-    return await life.node.show(gid)
 
 
 @pytest.mark.slow
