@@ -38,6 +38,8 @@ class Bridge:
         self._is_closed = False
         self._blocks: dict[int | None, Blocks] = {}
         """The blocks that each thread has entered. The key None stands for the function's own thread."""
+        self._outer_blocks: Blocks = ()
+        """The blocks around the function's latest request that were entered outside the bridge, such as Django's."""
 
     @property
     def on_loop(self) -> bool:
@@ -55,7 +57,10 @@ class Bridge:
                 reply.cancel()
             else:
                 self.is_used |= sends_sql
-                self._requests.append((reply, partial(self._on_behalf_of, thread, running_cleanup(), work)))
+                if thread is None:
+                    self._outer_blocks = entered_blocks.get()
+                request = partial(self._on_behalf_of, thread, self._outer_blocks, running_cleanup(), work)
+                self._requests.append((reply, request))
                 self._wake()
         if reply.cancelled() or isinstance(reply.exception(), _Closed):
             raise used_too_late(self.call.branch, self.call)
@@ -94,16 +99,18 @@ class Bridge:
             # Before Python 3.13, a task group whose task fails does not always withdraw its own request to cancel.
             task.uncancel()
 
-    async def _on_behalf_of(self, thread: int | None, cleanup: Cleanup, work: Callable[[], Awaitable[_T]]) -> _T:
+    async def _on_behalf_of(
+        self, thread: int | None, outer: Blocks, cleanup: Cleanup, work: Callable[[], Awaitable[_T]]
+    ) -> _T:
         """Awaits `work()` in the state of the thread that has sent it, because one task serves all threads."""
         # Other threads are assumed to work for the blocks that the function's own thread has entered.
-        entered_blocks.set(tuple(dict.fromkeys(self._blocks.get(None, ()) + self._blocks.get(thread, ()))))
+        entered_blocks.set(tuple(dict.fromkeys(outer + self._blocks.get(None, ()) + self._blocks.get(thread, ()))))
         cleanup_in_thread.set(cleanup)
         try:
             return await work()
         finally:
             cleanup_in_thread.set(Cleanup.NONE)
-            self._blocks[thread] = entered_blocks.get()
+            self._blocks[thread] = tuple(each for each in entered_blocks.get() if each not in outer)
 
     @staticmethod
     async def _answer(reply: Future[_T], work: Callable[[], Awaitable[_T]]) -> None:

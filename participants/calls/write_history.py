@@ -6,7 +6,6 @@ A *block* is one `branch.transaction()` or `branch.session()`. See `rollbacks` f
 import math
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from itertools import takewhile
 from typing import Final, NamedTuple, TypeAlias
 from weakref import WeakSet
 
@@ -60,7 +59,7 @@ class WriteHistory:
         self.delegating: Blocks = ()
         """The blocks that have workers."""
         self.has_own_loop = False
-        """Whether the call runs in a thread, and has started an event loop for an async function."""
+        """Whether the call runs in a thread, and may start an event loop there, as a Django function does."""
         self.running: Writes | None = None
         """A statement whose task has not seen the result yet. Another task may already be able to roll it back."""
 
@@ -94,10 +93,6 @@ class WriteHistory:
         """Whether there are writes between two positions."""
         self.settle()
         return any(since <= each.position < before and each.loss is None for each in self._writes)
-
-    def since(self, position: int) -> list[Writes]:
-        """The writes since a position, newest first."""
-        return list(takewhile(lambda each: each.position >= position, reversed(self._writes)))
 
     def roll_back(self, position: int) -> list[Writes]:
         """Removes and returns the writes since the savepoint at `position`."""

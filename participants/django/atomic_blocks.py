@@ -1,4 +1,4 @@
-"""Notices when the rollback of an `atomic` block in an async function undoes the work of another task.
+"""Notices when the rollback of an `atomic` block undoes the work of another task.
 
 While one task's `sync_to_async` job is inside such a block, the other tasks keep running. Their ORM queries wait for
 the job's thread, but `branch.publish` and `branch.execute` do not, so that work lands inside the block's savepoint.
@@ -8,11 +8,12 @@ the job's thread, but `branch.publish` and `branch.execute` do not, so that work
 from typing import Any, Final
 
 from ..calls.running import current_call
-from ..calls.write_history import Block, WriteHistory
+from ..calls.write_history import Block, WriteHistory, entered_blocks
 
 _LOSS: Final = (
     "rolled back an atomic() block, which also undid the events or writes of another task: run the tasks one after the"
-    " other, or publish and write through Django, as in `await sync_to_async(outlast.django.publish)(...)`"
+    " other, or publish and write through Django, as in `await sync_to_async(outlast.django.publish)(...)`. If that"
+    " task works for the block, create the task inside the block"
 )
 
 
@@ -44,12 +45,16 @@ class _Watch:
 
     def release(self, sid: str) -> None:
         self._release(sid)
-        block, _ = self._open.pop(sid)
-        block.is_left = True
+        if sid in self._open:
+            block, _ = self._open.pop(sid)
+            block.is_left = True
 
     def roll_back(self, sid: str) -> None:
         self._roll_back(sid)
-        block, position = self._open[sid]
-        for writes in self._history.since(position):
-            if writes.loss is None and writes.blocks is not None and block not in writes.blocks:
-                self._history.add(writes._replace(position=self._history.position, loss=_LOSS))
+        block, position = self._open.get(sid, (None, 0))
+        if block not in entered_blocks.get():
+            return  # a helper task has set the savepoint, as in `wait_for`, so it is unknown whose block this is
+        for writes in self._history.roll_back(position):
+            if writes.blocks is not None and block not in writes.blocks:
+                # Lost writes stay in the history, because an enclosing block may still roll them back on purpose.
+                self._history.add(writes._replace(position=position - 1, loss=writes.loss or _LOSS))

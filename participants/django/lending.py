@@ -50,7 +50,6 @@ class Loan:
         own = connections.settings[alias]
         self._settings = {**own, "OPTIONS": {name: value for name, value in own["OPTIONS"].items() if name != "pool"}}
         self._async_branch, self._bridge = async_branch, bridge
-        self.is_on_sqlite = bridge is None
         self._driver: Driver | None = None
         self._own: Any = None
         self._caches: CacheScope | None = None
@@ -68,6 +67,7 @@ class Loan:
         wrapper.atomic_blocks.append(transaction.atomic(self._alias))  # so that a durable block is refused
         wrapper.force_debug_cursor = own.force_debug_cursor
         wrapper.on_commit = self._on_commit
+        watch_atomic_blocks(wrapper)
         self._own, connections[self._alias] = own, wrapper
         if self._alias != DEFAULT_DB_ALIAS:
             connections[DEFAULT_DB_ALIAS].on_commit = self._on_default_commit
@@ -77,11 +77,6 @@ class Loan:
         driver.set_up()
         connection_created.send(sender=type(wrapper), connection=wrapper)
         driver.set_up_done()
-
-    def expect_tasks(self) -> None:
-        """Called before an async function runs, whose tasks may use the branch at the same time."""
-        assert self._driver is not None, "begin comes first"
-        watch_atomic_blocks(self._driver.wrapper)
 
     def finish(self) -> None:
         """Called when the function has returned. Raises an exception if its work must not be committed."""

@@ -18,6 +18,7 @@ from typing import Any, cast
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, async_to_sync, iscoroutinefunction, sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.utils.decorators import method_decorator
 
 from ..calls.dropped import on_dropped_coroutine
 from ..calls.outcomes import ungrouped
@@ -93,13 +94,20 @@ def _without_atomic(function: Callable[..., Any], alias: str) -> Callable[..., A
         return rebuilt
     if isinstance(function, MethodType):
         return MethodType(_without_atomic(function.__func__, alias), function.__self__)
-    if getattr(function, "__code__", None) is not transaction.atomic(print).__code__:
+    code = getattr(function, "__code__", None)
+    if code is method_decorator(transaction.atomic)(print).__code__:
+        variables = inspect.getclosurevars(function).nonlocals
+        others = [each for each in reversed(variables["decorators"]) if not _is_atomic(each, alias)]
+        return cast("Callable[..., Any]", method_decorator(others)(_without_atomic(variables["method"], alias)))
+    if code is not transaction.atomic(print).__code__:
         return function
     variables = inspect.getclosurevars(function).nonlocals
-    block = variables.get("self")
-    if isinstance(block, transaction.Atomic) and (block.using or DEFAULT_DB_ALIAS) == alias and not block.durable:
-        return cast("Callable[..., Any]", variables["func"])
-    return function
+    return cast("Callable[..., Any]", variables["func"]) if _is_atomic(variables.get("self"), alias) else function
+
+
+def _is_atomic(decorator: Any, alias: str) -> bool:
+    block = transaction.atomic() if decorator is transaction.atomic else decorator
+    return isinstance(block, transaction.Atomic) and (block.using or DEFAULT_DB_ALIAS) == alias and not block.durable
 
 
 def _run(loan: Loan, call: Callable[[], Any]) -> Any:
@@ -109,8 +117,6 @@ def _run(loan: Loan, call: Callable[[], Any]) -> Any:
         with in_service():
             value = call()
             if inspect.isawaitable(value):
-                if loan.is_on_sqlite:
-                    loan.expect_tasks()
                 value = async_to_sync(completed_on_own_loop)(value)
         loan.finish()
     except Exception as error:  # noqa: BLE001  # it is raised again
@@ -131,7 +137,6 @@ async def _run_async(alias: str, branch: object, call: Callable[[], Any]) -> Any
     token = SyncToAsync.thread_sensitive_context.set(context)
     try:
         await sync_to_async(loan.begin)()
-        loan.expect_tasks()
         with in_service():
             value = await thread.completed(call())
         await sync_to_async(loan.finish)()

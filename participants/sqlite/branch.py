@@ -190,18 +190,21 @@ class SqliteBranch:
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        name = self.savepoints.create()
+        with self.mutex:
+            name = self.savepoints.create()
         guard = RollbackGuard(self, "branch.transaction")
         position = guard.note_savepoint()
         try:
             yield
         except BaseException:
             guard.note_rollback(position)
-            self.savepoints.roll_back(name)
+            with self.mutex:
+                self.savepoints.roll_back(name)
             raise
         finally:
             guard.leave()
-        self.savepoints.release(name)
+        with self.mutex:
+            self.savepoints.release(name)
 
     def session(self) -> "AbstractContextManager[Session]":
         """Opens a SQLAlchemy session in this transaction. The block ends with a flush, or a rollback if it raises."""
@@ -255,6 +258,10 @@ class SqliteBranch:
         prepared even if it changes nothing. A saga step commits immediately, so it only checks for a conflicting lock.
         Raises a retryable `Refuse` if another prepared branch has changed the row.
         """
+        with self.mutex:
+            self._lock_shared(table, key)
+
+    def _lock_shared(self, table: str, key: Sequence[Value]) -> None:
         known = self._tables.get(table.lower())
         if known is None:
             raise ValueError(f"there is no table {table} whose rows can be locked")
@@ -323,13 +330,26 @@ class _Cursor(apsw.Cursor):
         return self._run(super().executemany, statements, sequenceofbindings, options)
 
     def _run(self, run: Callable[..., object], sql: str, bindings: Any, options: Mapping[str, Any]) -> apsw.Cursor:
+        with self.branch.mutex:
+            try:
+                run(sql, bindings, **options)
+            except apsw.ConstraintError as error:
+                self.branch.note_failure(error)
+                raise
+            self.branch.note_success(sql)
+        return self
+
+    def __next__(self) -> Any:
+        """Reading past a statement's last row runs the next statement."""
         try:
-            run(sql, bindings, **options)
+            with self.branch.mutex:
+                return super().__next__()
         except apsw.ConstraintError as error:
             self.branch.note_failure(error)
             raise
-        self.branch.note_success(sql)
-        return self
+
+    def fetchone(self) -> Any:
+        return next(self, None)
 
 
 def locked_table(error: BaseException | None) -> str | None:

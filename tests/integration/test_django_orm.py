@@ -14,12 +14,13 @@ from decimal import Decimal
 from functools import partial
 
 import pytest
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django import conf
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, IntegrityError, connections, models, router, transaction
 from django.db.backends.signals import connection_created
 from django.db.models import F
+from django.utils.decorators import method_decorator
 
 from outlast import Saga, SyncClient, outside_branch
 from outlast.cluster.local.ports import free_ports
@@ -556,7 +557,8 @@ async def test_a_helper_without_await_is_refused(box):
 @on(*SERVERS)
 @pytest.mark.parametrize("work", ["publish", "execute", "read"])
 @pytest.mark.parametrize("rolls_back", [True, False])
-async def test_an_atomic_block_cannot_silently_undo_another_tasks_work(box, caplog, work, rolls_back):
+@pytest.mark.parametrize("is_async", [True, False])
+async def test_an_atomic_block_cannot_silently_undo_another_tasks_work(box, caplog, work, rolls_back, is_async):
     inside, done = threading.Event(), threading.Event()
 
     def block(branch):
@@ -580,13 +582,33 @@ async def test_an_atomic_block_cannot_silently_undo_another_tasks_work(box, capl
     async def book(branch) -> None:
         await asyncio.gather(sync_to_async(block)(branch), other(branch))
 
-    answer = await box.step(book)
+    def plain(branch) -> None:
+        async_to_sync(book)(branch)
+
+    answer = await box.step(book if is_async else plain)
     if rolls_back and work != "read":
         assert answer.reason.startswith("work_discarded")
     else:
         assert isinstance(answer, Done)
         assert "ALARM" not in caplog.text
     assert box.orders() == ([] if rolls_back else ["block"])
+
+
+@on("postgres", "sqlite")
+async def test_a_rollback_may_undo_what_helpers_did_for_its_block(box):
+    def with_thread(branch) -> None:
+        with transaction.atomic(box.alias), ThreadPoolExecutor(1) as pool:
+            pool.submit(branch.publish, "sold", "a", {}).result()
+            transaction.set_rollback(True, box.alias)
+
+    async def with_task(branch) -> None:
+        sid = await asyncio.create_task(sync_to_async(transaction.savepoint)(box.alias))
+        await box.tickets.acreate(show_id=1, order="a")
+        await sync_to_async(transaction.savepoint_rollback)(sid, box.alias)
+
+    for function in (with_thread, with_task):
+        assert isinstance(await box.step(function), Done)
+    assert box.orders() == []
 
 
 @on(*SERVERS)
@@ -609,7 +631,12 @@ async def test_a_method_with_the_atomic_decorator_can_be_registered(box):
         def book(self, branch) -> None:
             box.tickets.create(show_id=1, order="a")
 
+        @method_decorator(transaction.atomic(box.alias))
+        def give_up(self, branch) -> None:
+            transaction.set_rollback(True, box.alias)
+
     assert isinstance(await box.step(Seats().book), Done)
+    assert (await box.step(Seats().give_up)).reason.startswith("failed_transaction")
     assert box.orders() == ["a"]
 
 

@@ -78,8 +78,9 @@ def open_account_if_missing(branch: SqliteBranch, name: str) -> None:
 
 @operations.operation
 def open_on_cursor(branch: SqliteBranch, method: str, bindings: list) -> None:
+    sql = "INSERT INTO account VALUES (?, 0, NULL) RETURNING name"
     with suppress(apsw.ConstraintError):
-        getattr(branch.execute("SELECT 1 WHERE 0"), method)("INSERT INTO account VALUES (?, 0, NULL)", bindings)
+        getattr(branch.execute("SELECT 1 WHERE 0"), method)(sql, bindings).fetchall()
 
 
 @operations.operation("open")

@@ -220,7 +220,9 @@ async def test_an_operation_that_ignores_duplicates_does_not_succeed_on_a_locked
         assert bench.balance("dee") == 0
 
 
-@pytest.mark.parametrize(("method", "bindings"), [("execute", ["dee"]), ("executemany", [["dee"]])])
+@pytest.mark.parametrize(
+    ("method", "bindings"), [("execute", ["dee"]), ("executemany", [["dee"]]), ("executemany", [["eve"], ["dee"]])]
+)
 async def test_a_lock_error_that_is_caught_on_a_reused_cursor_is_noticed(bench, method, bindings):
     first = await bench.prepare(op="open", name="dee")
     assert (await bench.do(op="open_on_cursor", method=method, bindings=bindings)).reason.startswith("locked: account")
