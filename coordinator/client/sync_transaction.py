@@ -63,7 +63,7 @@ class SyncTransaction:
         """The branches that have not been told the outcome, in the order in which their blocks ended."""
         self._participants: set[str] = set()
         self._rejected: dict[str, Exception] = {}
-        """The error for each participant whose source was rejected, until the block enlists another source for it."""
+        """The error for each branch whose source was rejected, until the block enlists another source for it."""
         self._unentered = UnenteredBlocks("with")
         self._unfinished = 0
         """The number of `enlist` blocks that are still open or exited with an exception."""
@@ -107,9 +107,9 @@ class SyncTransaction:
         try:
             work = sync_work_on(source, schema, isolation)
         except Exception as error:
-            self._rejected[participant] = error
+            self._rejected[name] = error
             raise
-        self._rejected.pop(participant, None)
+        self._rejected.pop(name, None)
         # Switching threads is expensive. Without a request, the event loop's part never suspends, and can run here.
         run = run_now if self._transaction.is_announced(participant, name) else self._wait_for
         with in_loop(run, self._transaction.enlist(participant, self._seen, branch=name)):

@@ -443,15 +443,15 @@ async def test_misuse_raises_clear_errors(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize(("retries", "orders"), [(False, []), (True, [1])])
-async def test_a_rejected_source_aborts_unless_the_participant_is_enlisted_again(shop, retries, orders):
+async def test_a_rejected_source_aborts_unless_its_branch_is_enlisted_again(shop, retries, orders):
     def view():
         with shop.engine() as engine, Session(engine) as busy, suppress(TransactionAborted):
             busy.get_one(Stock, "tea")
             with shop.client.transaction() as tx:
-                with tx.enlist("shop", connection):
-                    Order.objects.create(number=1)
                 with pytest.raises(ValueError, match="already in a transaction"), tx.enlist("shop", busy, branch="b"):
                     pass
+                with tx.enlist("shop", connection):
+                    Order.objects.create(number=1)
                 if retries:
                     busy.rollback()
                     with tx.enlist("shop", busy, branch="b"):
