@@ -165,9 +165,8 @@ def _edit_callers(arguments: argparse.Namespace, folder: Path, new_participants:
     for caller in map(WantedCaller.parse, arguments.caller):
         has_token = caller.name not in arguments.client or bool(edit.hashes(caller.name))
         edit.add(replace(caller, has_token=has_token), renew=arguments.renew)
-    for caller in _FIRST_CALLERS if arguments.roles else ():
-        may_be_revoked = not is_first and (arguments.renew or edit.token_file(caller.name).exists())
-        if edit.get(caller.name) is None and not may_be_revoked:
+    for caller in _FIRST_CALLERS if arguments.roles and is_first else ():  # later, a missing one may have been revoked
+        if edit.get(caller.name) is None:
             edit.add(caller)
     for name in new_participants:
         if (existing := edit.get(name)) is None:

@@ -26,7 +26,7 @@ def participants_arguments(command: argparse.ArgumentParser) -> None:
         ("remove", "unregister a participant, so that new transactions cannot use it", " stock"),
     ):
         action = add_command(actions, name, summary)
-        action.set_defaults(run=with_nodes, work=_ACTIONS[name])
+        action.set_defaults(run=with_nodes, work=_ACTIONS[name], only_shows=name == "list")
         show_examples(action, f"outlast participants {name}{example}")
         if name != "list":
             action.add_argument("name", type=a_text, metavar="NAME")

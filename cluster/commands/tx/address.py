@@ -16,7 +16,7 @@ from .output import PATIENCE_S, a_gid, path_to
 
 def address_arguments(command: argparse.ArgumentParser) -> None:
     """Adds the arguments of `outlast tx address`."""
-    command.set_defaults(run=with_nodes, work=address)
+    command.set_defaults(run=with_nodes, work=address, only_shows=True)
     show_examples(command, "outlast tx address local-abcd-2-17 approval --valid 3d")
     command.add_argument("gid", type=a_gid)
     command.add_argument("branch", type=a_text, metavar="BRANCH", help="the name of the step")

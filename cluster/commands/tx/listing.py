@@ -94,7 +94,9 @@ async def attempts_with_key(caller: Caller, key: str) -> list[dict[str, Any]]:
 
 def mention_latest_attempt(key: str, attempts: Sequence[Mapping[str, Any]]) -> None:
     """Say on stderr if the latest attempt has a different key than the user gave."""
-    if len(attempts) > 1 or attempts[-1].get("key") not in (None, key.strip()):
+    asked, asked_number = first_try(key.strip(), inf)
+    found, found_number = first_try(attempts[-1].get("key") or "", inf)  # a batch has a key of its own
+    if len(attempts) > 1 or (found == asked and found_number != asked_number):
         print(
             f"outlast: the client has retried the transaction with the key {key}. The latest attempt is "
             f"{attempts[-1]['gid']}",

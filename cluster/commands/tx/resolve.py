@@ -161,8 +161,8 @@ def _payload(step: dict[str, Any], steps: dict[str, dict[str, Any]]) -> Any:
         return None
 
 
-async def _lacks_record(direct: Caller, url: str, txn: dict[str, Any], branch: str) -> bool:
-    """Whether a participant reports that it has no record of a branch.
+async def _recorded_state(direct: Caller, url: str, txn: dict[str, Any], branch: str) -> str | None:
+    """The state of a branch at its participant: `unknown` if it has no record, and None if it does not say.
 
     Participants need not support the query. Its failure raises `Unreachable` only if the saga has ended, because the
     record has then probably been deleted.
@@ -172,10 +172,12 @@ async def _lacks_record(direct: Caller, url: str, txn: dict[str, Any], branch: s
     except Unreachable:
         if is_saga(txn) and txn["ended_at"] is not None:
             raise
-        return False
+        return None
     listing = answer.body if answer.status == 200 and isinstance(answer.body, dict) else {}
     rows = listing.get("branches") if listing.get("steps" if is_saga(txn) else "known") is True else None
-    return isinstance(rows, list) and not any(isinstance(row, dict) and row.get("branch") == branch for row in rows)
+    if not isinstance(rows, list):
+        return None
+    return next((row.get("state") for row in rows if isinstance(row, dict) and row.get("branch") == branch), "unknown")
 
 
 def _nothing_undone(txn: dict[str, Any], name: str) -> str:
@@ -219,7 +221,7 @@ async def _tell(
     try:
         async with Caller([url], token=token, ca=ca) as direct:
             # A participant without a record can respond with 200, although it has undone nothing.
-            lacks_record = call != "commit" and await _lacks_record(direct, url, before, arguments.branch)
+            recorded = None if call == "commit" else await _recorded_state(direct, url, before, arguments.branch)
             heard = await direct.once("POST", f"{url}/{call}", body=body, within_s=PATIENCE_S)
     except Unreachable as error:
         told["trouble"], status = str(error), UNKNOWN
@@ -228,11 +230,19 @@ async def _tell(
         told["status"] = heard.status
         state = heard.body.get("state") if isinstance(heard.body, dict) else None
         told["state"] = state
-        if heard.status == 200 and lacks_record:
+        if heard.status == 200 and recorded == "unknown":
             status, said = OK, _nothing_undone(txn, name)  # an ordinary branch without a record has no effects
             if is_saga(txn) or "acknowledged" in body:
                 told["trouble"] = f"the participant has no record of the {'step' if is_saga(txn) else 'branch'}"
                 status = UNKNOWN
+            elif arguments.json:
+                complain(f"warning: {said}", OK)
+        elif heard.status == 200 and recorded == "undone":
+            status = OK
+            said = (
+                f"recorded. This command ran no compensation, because {name} had already marked the step as undone. "
+                "If an earlier run reported a missing record, you must still check the step manually"
+            )
         elif heard.status == 409 and state == "unknown" and call != "commit":
             status, said = FAILED, _nothing_undone(txn, name)
         elif heard.status == 200:

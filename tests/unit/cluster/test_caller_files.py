@@ -94,16 +94,12 @@ def test_renewing_a_certificate_creates_no_tokens(
     assert {"caller-new.token", "participant-new.token"} <= contents(tmp_path).keys()
 
 
-def test_roles_adds_the_first_callers_unless_revoked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_roles_never_brings_back_a_revoked_admin(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert certs(tmp_path, "--caller web=client") == 0
     file = tmp_path / "callers.toml"
     only_web = file.read_text()
     assert certs(tmp_path, "--roles") == 0
-    assert set(read_callers(file).by_name) == {"web", "admin", "prometheus"}
-    file.write_text(only_web)
-    assert certs(tmp_path, "--roles") == 0
     assert "nothing was created" in capsys.readouterr().out
-    (tmp_path / "caller-admin.token").unlink()
     assert certs(tmp_path, "--roles --renew") == 0
     assert file.read_text() == only_web
 

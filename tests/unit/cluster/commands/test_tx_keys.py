@@ -2,6 +2,7 @@
 
 import pytest
 
+from outlast.cluster.commands.tx.listing import mention_latest_attempt
 from tests.support.participants import hang, refusing
 
 
@@ -18,3 +19,8 @@ async def test_a_running_retry_is_found_without_the_earlier_keys(tx, node, scrip
     assert (status, f"The latest attempt is {gid}" in said) == (0, True)
     assert (await tx("abort", "--key", "order"))[0] == 0
     assert (await node.show(gid))["decision"] == "abort"
+
+
+def test_a_batch_that_covers_the_key_is_not_called_a_retry(capsys):
+    mention_latest_attempt("event-1", [{"gid": "c-1-1", "key": "batch"}])
+    assert capsys.readouterr().err == ""

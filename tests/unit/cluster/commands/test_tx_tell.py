@@ -76,3 +76,10 @@ async def test_a_missing_record_is_reported_before_the_nodes_have_noticed_it(tx,
     scripted.rule = only_for_the_command(without_record)
     got, said = await tx("resolve", gid, "--branch", "pay", "--abort", "--tell")
     assert (got, "nothing: it has no record" in said) == (status, True)
+
+
+async def test_a_step_that_is_already_marked_as_undone_is_not_reported_as_compensated_now(tx, scripted, aborting):
+    gid = await aborting("saga", honest, saying({}, 500))
+    listing = saying({"steps": True, "branches": [{"branch": "pay", "state": "undone"}]})
+    scripted.rule = only_for_the_command(honest, listing)
+    assert "ran no compensation" in (await tx("resolve", gid, "--branch", "pay", "--abort", "--tell"))[1]
