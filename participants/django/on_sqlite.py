@@ -37,6 +37,7 @@ class SqliteDriver(Driver):
     def __init__(self, wrapper: Any, branch: SqliteBranch) -> None:
         super().__init__(wrapper, branch.savepoints.pending)
         self._branch, self._connection = branch, dbapi.Connection(branch)
+        branch.is_shared = True
         self._savepoints: dict[str, str] = {}
         """The branch's name for each of Django's savepoints."""
         self._failure: BaseException | None = None

@@ -90,6 +90,7 @@ class SqliteBranch:
         "branch",
         "gid",
         "has_set_sequence",
+        "is_shared",
         "mutex",
         "statement",
     )
@@ -112,7 +113,8 @@ class SqliteBranch:
         """How many of the cursors `_finish_writes` has examined."""
         self._over = False
         self.mutex = threading.RLock()
-        """Held during a statement. An async Django function and its ORM queries run in different threads."""
+        self.is_shared = False
+        """Whether statements must hold `mutex`. An async Django function and its ORM queries run in two threads."""
         self._watchdog = watchdog
         self._savepoints: Savepoints | None = None
         self.statement: _Statement = ("", ())
@@ -133,8 +135,12 @@ class SqliteBranch:
         If `sql` has several statements, those after a statement that returns rows run only once all of those rows have
         been read. An operation that leaves any statement unexecuted is refused.
         """
-        with self.mutex:
+        if not self.is_shared:
             return self.execute_traced(sql, parameters, None)
+        with self.mutex:
+            cursor = self.execute_traced(sql, parameters, None)
+        cursor.watch_rows()
+        return cursor
 
     def execute_traced(
         self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: "apsw.ExecTracer | None"
@@ -146,10 +152,18 @@ class SqliteBranch:
         self._cursors.append(cursor)
         if ";" in sql.rstrip("; \n"):
             self._several.append(cursor)
+            cursor.watch_rows()
         parameters = adapt_numpy_values(self, parameters)
         if self._savepoints is not None:
             note_statement(self, sql)
-        return cursor.execute(sql, parameters, prepare_flags=OPERATION_FLAGS)
+        self.statement = sql, parameters
+        try:
+            apsw.Cursor.execute(cursor, sql, parameters, prepare_flags=OPERATION_FLAGS)
+        except apsw.ConstraintError as error:
+            self.note_failure(error)
+            raise
+        self.note_success(sql)
+        return cursor
 
     def note_failure(self, error: apsw.ConstraintError) -> None:
         """For cursors: remembers that `statement` met a locked row, in case the operation catches the error."""
@@ -317,16 +331,23 @@ class SqliteBranch:
 
 
 class _Cursor(apsw.Cursor):
-    """Reports its statements to the branch, including those that an operation runs on the cursor itself."""
+    """Reports to the branch the further statements that an operation runs on the cursor itself."""
 
     branch: SqliteBranch
 
+    def watch_rows(self) -> None:
+        """Makes this a `_RowWatchingCursor`. That is not the default, because it reads rows several times slower."""
+        self.__class__ = _RowWatchingCursor
+
     def execute(self, statements: str, bindings: Any = None, **options: Any) -> apsw.Cursor:
         self.branch.statement = statements, bindings
+        if ";" in statements.rstrip("; \n"):
+            self.watch_rows()
         return self._run(super().execute, statements, bindings, options)
 
     def executemany(self, statements: str, sequenceofbindings: Any, **options: Any) -> apsw.Cursor:
         self.branch.statement = statements, ()
+        self.watch_rows()
         return self._run(super().executemany, statements, sequenceofbindings, options)
 
     def _run(self, run: Callable[..., object], sql: str, bindings: Any, options: Mapping[str, Any]) -> apsw.Cursor:
@@ -339,8 +360,11 @@ class _Cursor(apsw.Cursor):
             self.branch.note_success(sql)
         return self
 
+
+class _RowWatchingCursor(_Cursor):
+    """For a shared branch, or for several statements: reading past one statement's last row runs the next one."""
+
     def __next__(self) -> Any:
-        """Reading past a statement's last row runs the next statement."""
         try:
             with self.branch.mutex:
                 return super().__next__()
