@@ -395,7 +395,7 @@ def _node(says: Mapping[str, Any]) -> Iterable[Finding]:
             "node_trouble",
             f"the node is out of service: {says['trouble']}",
             "see `outlast help OPERATIONS`"
-            + ("" if says["role"] == "joining" else "; the node resumes automatically once its disk has free space"),
+            + ("" if says["role"] == "joining" else "; the node resumes automatically once its disk accepts writes"),
         )
     elif says["role"] == "joining":
         yield finding(

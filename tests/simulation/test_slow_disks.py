@@ -63,4 +63,24 @@ def test_a_leader_whose_disk_hangs_hands_over(caplog):
 
     cluster.perform(main())
     assert cluster.violations() == []
-    assert "the disk has not completed a write for 10 s" in caplog.text
+    assert "the disk has not completed a write for at least 10 s" in caplog.text
+
+
+def test_a_follower_reports_its_hung_disk_until_a_write_completes():
+    cluster = Cluster(0)
+
+    async def main():
+        await found(cluster)
+        leader = await leader_of(cluster)
+        follower = next(node for node in cluster.nodes if node != leader)
+        disk, log = cluster.disks[follower], cluster.logs[follower]
+        usual, disk.sync_s = disk.sync_s, (30, 30)
+        await acknowledged(cluster, 5)
+        assert log.trouble is None
+        await asyncio.sleep(25)
+        assert log.trouble == "the disk has not completed a write for at least 10 s"
+        disk.sync_s = usual
+        await asyncio.sleep(10)
+        assert log.trouble is None
+
+    cluster.perform(main())

@@ -14,6 +14,8 @@ class DiskStall:
         self._limit_s = limit_s
         self._durable_position = -1
         self._since_s = 0.0
+        self.trouble: str | None = None
+        """Describes the stall for operators, from the moment it reaches `limit_s` until a write completes."""
 
     def is_due(self, journal: DurableJournal, now_s: float) -> bool:
         """Returns True once for every `limit_s` of a stall. Call it at every tick."""
@@ -22,4 +24,5 @@ class DiskStall:
         if is_stalled and now_s - self._since_s < self._limit_s:
             return False
         self._durable_position, self._since_s = durable, now_s
+        self.trouble = f"the disk has not completed a write for at least {self._limit_s:g} s" if is_stalled else None
         return is_stalled

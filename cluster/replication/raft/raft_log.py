@@ -357,7 +357,9 @@ class RaftLog:
         """Why this node cannot participate, as text for operators; None if it can."""
         if self._journal is None or self._membership is None:
             return None
-        return self._journal.full or self._membership.trouble
+        # Commands stop waiting for a joining node that reports trouble, and a slow disk may still catch up.
+        stall = None if self._node in self.joining() else self._disk_stall.trouble
+        return self._journal.full or self._membership.trouble or stall
 
     def _refusal(self, command: bytes) -> str | None:
         """Why this command cannot be proposed now; None if it can."""
@@ -576,7 +578,7 @@ class RaftLog:
         assert journal is not None
         if not self._disk_stall.is_due(journal, now_s) or journal.full is not None:
             return
-        _log.warning("%s: the disk has not completed a write for %g s", self._node, self._settings.disk_stall_s)
+        _log.warning("%s: %s", self._node, self._disk_stall.trouble)
         # An entry that has committed without this disk shows that the other nodes form a working majority.
         is_dispensable = replica.leads() and replica.commit_index > journal.durable_index
         if is_dispensable and (self._stall_transfer is None or self._stall_transfer.done()):
