@@ -192,3 +192,26 @@ def test_a_node_told_to_rejoin_by_mistake_may_still_be_needed(seed: int) -> None
         return cluster.violations()
 
     assert not cluster.perform(main())
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_node_waits_for_its_disk_even_if_it_meets_only_a_node_that_joined_in_its_absence(seed):
+    cluster = Cluster(seed, nodes=("n1", "n2", "n3", "n4", "n5"))
+    absent, rejoined, *others = cluster.nodes
+
+    async def main():
+        for node in cluster.nodes:
+            await cluster.start(node)
+        await cluster.until(cluster.leader)
+        await acknowledged(cluster, 10)
+        cluster.kill(absent, power=False)
+        await rejoins(cluster, rejoined)
+        for node in (rejoined, *others):
+            cluster.kill(node, power=False)
+        cluster.disks[absent] = cluster.new_disk(absent)
+        await cluster.start(rejoined)
+        await cluster.start(absent)
+        await cluster.until(lambda: cluster.logs[absent].trouble)
+        return cluster.logs[absent].trouble
+
+    assert "was a member of this cluster" in cluster.perform(main())

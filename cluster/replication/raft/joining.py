@@ -246,6 +246,7 @@ class Membership:
             return
         if self._voter_from is None and self._voter_status.admits(node, incarnation.nonce):
             self._owner.abstain()
+            self._voter_status.assume_known(self._journal.voter_set.nodes)
             self._since = incarnation.since
             self._voter_from = self._journal.position
         elif node == self._node and self._voter_status.is_voter:

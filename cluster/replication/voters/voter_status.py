@@ -343,6 +343,14 @@ class VoterStatus:
             self.known.add(peer)
         return bool(heard.nonce) and self._echoed.get(peer) != heard.nonce
 
+    def assume_known(self, voters: frozenset[str]) -> None:
+        """When this node joins, count the voters that are down as known, although it has never seen them.
+
+        A founder that merely joins late assumes nothing, because other founders may still be empty too.
+        """
+        if self.marker.rejoin or self._node not in voters:
+            self.known |= voters - self._heard.keys() - {self._node}
+
     def takes_log(self, peer: str) -> None:
         """Record that this empty peer has accepted entries, which shows that it is not waiting to rejoin."""
         if (heard := self._heard.get(peer)) is not None:
