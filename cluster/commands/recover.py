@@ -96,6 +96,17 @@ def _moved(config: NodeConfig, aside: Path) -> str:
     return f"{config.data} was renamed to {aside.name}"
 
 
+def _warn_of_separate_log(config: NodeConfig) -> None:
+    log = config.data / "log"
+    if log.is_symlink() or log.is_mount():
+        kind = f"a symbolic link to {log.resolve()}" if log.is_symlink() else "a mount point"
+        complain(
+            f"warning: {log} is {kind}, which recovery does not recreate. To keep the new log on that disk, link or "
+            f"mount an empty directory at {log} before the node starts",
+            OK,
+        )
+
+
 def _only_said(arguments: argparse.Namespace, report: dict[str, Any]) -> int:
     if arguments.json:
         print_json(report)
@@ -194,6 +205,7 @@ def _recover_one(arguments: argparse.Namespace) -> int:
             "Start those nodes, and let the others rejoin (`outlast help OPERATIONS`)",
             OK,
         )
+    _warn_of_separate_log(config)
     if not arguments.force:
         return _only_said(arguments, report)
     now_ms = time.time_ns() // 1_000_000

@@ -369,3 +369,17 @@ async def test_learners_do_not_count_when_the_command_looks_for_an_intact_majori
     alone = replace(remains, log=replace(remains.log, members=frozenset({folders[0].node})))
     assert await _intact_majority(remains) == []
     assert await _intact_majority(alone) == [folders[0].node]
+
+
+@pytest.mark.parametrize("is_link", [True, False])
+async def test_recovery_warns_if_the_new_log_would_land_on_another_disk(folders, tmp_path, capsys, is_link):
+    second, third = free_ports(2)
+    file = tmp_path / "node.toml"
+    file.write_text(TOML.replace(":7002", f":{second}").replace(":7003", f":{third}"))
+    log = folders[0].data.rename(tmp_path / "data") / "log"
+    if is_link:
+        log.symlink_to(log.rename(tmp_path / "fast-disk"))
+
+    assert await asyncio.to_thread(main, ["recover", "--force", "--config", str(file)]) == 0
+
+    assert (f"symbolic link to {tmp_path / 'fast-disk'}" in capsys.readouterr().err) is is_link
