@@ -110,7 +110,8 @@ class Bridge:
             return await work()
         finally:
             cleanup_in_thread.set(Cleanup.NONE)
-            self._blocks[thread] = tuple(each for each in entered_blocks.get() if each not in outer)
+            inherited = set(outer)
+            self._blocks[thread] = tuple(each for each in entered_blocks.get() if each not in inherited)
 
     @staticmethod
     async def _answer(reply: Future[_T], work: Callable[[], Awaitable[_T]]) -> None:

@@ -51,10 +51,13 @@ class _Watch:
 
     def roll_back(self, sid: str) -> None:
         self._roll_back(sid)
-        block, position = self._open.get(sid, (None, 0))
-        if block not in entered_blocks.get():
-            return  # a helper task has set the savepoint, as in `wait_for`, so it is unknown whose block this is
+        if sid not in self._open:
+            return
+        block, position = self._open[sid]
+        # If a helper task has set the savepoint, as in `wait_for`, it is unknown whose block this is.
+        has_owner = block in entered_blocks.get()
         for writes in self._history.roll_back(position):
             if writes.blocks is not None and block not in writes.blocks:
                 # Lost writes stay in the history, because an enclosing block may still roll them back on purpose.
-                self._history.add(writes._replace(position=position - 1, loss=writes.loss or _LOSS))
+                lost = writes._replace(position=position - 1, loss=writes.loss or _LOSS)
+                self._history.add(lost if has_owner else lost._replace(is_certain=False))

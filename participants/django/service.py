@@ -13,6 +13,7 @@ with the record that makes it take effect exactly once. See docs/DJANGO.md.
 import inspect
 from collections.abc import Callable
 from functools import partial, wraps
+from itertools import dropwhile
 from types import MethodType
 from typing import Any, cast
 
@@ -86,7 +87,8 @@ def _without_atomic(function: Callable[..., Any], alias: str) -> Callable[..., A
     """Removes the decorator `transaction.atomic` for the database `alias`, because the branch takes its place.
 
     The decorator would set a savepoint. After `set_rollback(True)` or a caught error, Django would roll back to that
-    savepoint and return normally, so the branch would report success without any of its work.
+    savepoint and return normally, so the branch would report success without any of its work. Beneath another
+    decorator it stays, because a decorator that retries or catches errors relies on the savepoint.
     """
     if type(function) is partial:
         rebuilt = partial(_without_atomic(function.func, alias), *function.args, **function.keywords)
@@ -97,12 +99,15 @@ def _without_atomic(function: Callable[..., Any], alias: str) -> Callable[..., A
     code = getattr(function, "__code__", None)
     if code is method_decorator(transaction.atomic)(print).__code__:
         variables = inspect.getclosurevars(function).nonlocals
-        others = [each for each in reversed(variables["decorators"]) if not _is_atomic(each, alias)]
-        return cast("Callable[..., Any]", method_decorator(others)(_without_atomic(variables["method"], alias)))
+        others = list(dropwhile(partial(_is_atomic, alias=alias), reversed(variables["decorators"])))
+        method = variables["method"]
+        return cast(
+            "Callable[..., Any]", method_decorator(others)(method if others else _without_atomic(method, alias))
+        )
     if code is not transaction.atomic(print).__code__:
         return function
     variables = inspect.getclosurevars(function).nonlocals
-    return cast("Callable[..., Any]", variables["func"]) if _is_atomic(variables.get("self"), alias) else function
+    return _without_atomic(variables["func"], alias) if _is_atomic(variables.get("self"), alias) else function
 
 
 def _is_atomic(decorator: Any, alias: str) -> bool:

@@ -595,7 +595,9 @@ async def test_an_atomic_block_cannot_silently_undo_another_tasks_work(box, capl
 
 
 @on("postgres", "sqlite")
-async def test_a_rollback_may_undo_what_helpers_did_for_its_block(box):
+async def test_a_rollback_may_undo_what_helpers_did_for_its_block(box, caplog, monkeypatch):
+    monkeypatch.setattr("outlast.participants.calls.running._alarmed_s", {})
+
     def with_thread(branch) -> None:
         with transaction.atomic(box.alias), ThreadPoolExecutor(1) as pool:
             pool.submit(branch.publish, "sold", "a", {}).result()
@@ -608,6 +610,8 @@ async def test_a_rollback_may_undo_what_helpers_did_for_its_block(box):
 
     for function in (with_thread, with_task):
         assert isinstance(await box.step(function), Done)
+        # A task has set that savepoint and ended, so the rollback may as well have undone a sibling's work.
+        assert ("may have lost work" in caplog.text) is (function is with_task)
     assert box.orders() == []
 
 
@@ -631,6 +635,7 @@ async def test_a_method_with_the_atomic_decorator_can_be_registered(box):
         def book(self, branch) -> None:
             box.tickets.create(show_id=1, order="a")
 
+        @transaction.atomic(box.alias)
         @method_decorator(transaction.atomic(box.alias))
         def give_up(self, branch) -> None:
             transaction.set_rollback(True, box.alias)
@@ -1043,3 +1048,27 @@ def test_unusable_settings_are_refused_with_the_fix(service_on, monkeypatch):
     ):
         with pytest.raises(ImproperlyConfigured, match=advice):
             service.manager()
+
+
+@on("sqlite")
+async def test_a_retry_decorator_keeps_the_savepoint_of_the_atomic_decorator_beneath_it(box):
+    orders = ["first", "second"]
+
+    def retried(function):
+        def wrapper(branch):
+            try:
+                return function(branch)
+            except ConnectionError:
+                return function(branch)
+
+        return wrapper
+
+    class Seats:
+        @method_decorator([retried, transaction.atomic(box.alias)])
+        def book(self, branch) -> None:
+            box.tickets.create(show_id=1, order=orders.pop(0))
+            if orders:
+                raise ConnectionError
+
+    assert isinstance(await box.step(Seats().book), Done)
+    assert box.orders() == ["second"]

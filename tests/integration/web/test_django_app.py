@@ -100,3 +100,11 @@ def test_django_is_imported_only_for_its_users(project):
         "import sys, outlast.testing, outlast.cluster.cli, outlast.participants.server; print('django' in sys.modules)"
     )
     assert project.run("-c", code) == "False\n"
+
+
+def test_atomic_and_migrate_use_the_configured_schema(project, postgres):
+    project.use(postgres)
+    project.append("boxoffice/settings.py", "OUTLAST['SCHEMA'] = 'bookkeeping'")
+    shutil.copy(ROOT / "tests/support/django_app_cases.py", project.folder / "seats/test_app.py")
+    case = "seats/test_app.py::test_atomic_commits_in_both_databases_or_in_neither"
+    assert "1 passed" in project.run("-m", "pytest", "-q", "--disable-plugin-autoload", "-p", "django", case)
