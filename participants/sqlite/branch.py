@@ -375,6 +375,15 @@ class _RowWatchingCursor(_Cursor):
     def fetchone(self) -> Any:
         return next(self, None)
 
+    @property
+    def get(self) -> Any:
+        try:
+            with self.branch.mutex:
+                return super().get
+        except apsw.ConstraintError as error:
+            self.branch.note_failure(error)
+            raise
+
 
 def locked_table(error: BaseException | None) -> str | None:
     """The table in which a guard has stopped a statement, if `error` was raised because of that."""

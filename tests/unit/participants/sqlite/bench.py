@@ -77,10 +77,11 @@ def open_account_if_missing(branch: SqliteBranch, name: str) -> None:
 
 
 @operations.operation
-def open_on_cursor(branch: SqliteBranch, method: str, bindings: list) -> None:
+def open_on_cursor(branch: SqliteBranch, method: str, bindings: list, with_get: bool) -> None:
     sql = "INSERT INTO account VALUES (?, 0, NULL) RETURNING name"
     with suppress(apsw.ConstraintError):
-        getattr(branch.execute("SELECT 1 WHERE 0"), method)(sql, bindings).fetchall()
+        cursor = getattr(branch.execute("SELECT 1 WHERE 0"), method)(sql, bindings)
+        assert cursor.get if with_get else cursor.fetchall()
 
 
 @operations.operation("open")

@@ -223,11 +223,13 @@ async def test_an_operation_that_ignores_duplicates_does_not_succeed_on_a_locked
 @pytest.mark.parametrize(
     ("method", "bindings"), [("execute", ["dee"]), ("executemany", [["dee"]]), ("executemany", [["eve"], ["dee"]])]
 )
-async def test_a_lock_error_that_is_caught_on_a_reused_cursor_is_noticed(bench, method, bindings):
+@pytest.mark.parametrize("with_get", [False, True])
+async def test_a_lock_error_that_is_caught_on_a_reused_cursor_is_noticed(bench, method, bindings, with_get):
+    payload = {"op": "open_on_cursor", "method": method, "bindings": bindings, "with_get": with_get}
     first = await bench.prepare(op="open", name="dee")
-    assert (await bench.do(op="open_on_cursor", method=method, bindings=bindings)).reason.startswith("locked: account")
+    assert (await bench.do(**payload)).reason.startswith("locked: account")
     await bench.abort(first.gid)
-    assert isinstance(await bench.do(op="open_on_cursor", method=method, bindings=bindings), Done)
+    assert isinstance(await bench.do(**payload), Done)
     assert bench.balance("dee") == 0
 
 
