@@ -62,8 +62,8 @@ class SyncTransaction:
         self._works: list[Any] = []
         """The branches that have not been told the outcome, in the order in which their blocks ended."""
         self._participants: set[str] = set()
-        self._rejected: dict[str, Exception] = {}
-        """The error for each branch whose source was rejected, until the block enlists another source for it."""
+        self._rejected: dict[tuple[str, str], Exception] = {}
+        """The errors of rejected sources, by participant and branch, until the block enlists a replacement."""
         self._unentered = UnenteredBlocks("with")
         self._unfinished = 0
         """The number of `enlist` blocks that are still open or exited with an exception."""
@@ -107,9 +107,9 @@ class SyncTransaction:
         try:
             work = sync_work_on(source, schema, isolation)
         except Exception as error:
-            self._rejected[name] = error
+            self._rejected[participant, name] = error
             raise
-        self._rejected.pop(name, None)
+        self._replace_rejected(participant, name)
         # Switching threads is expensive. Without a request, the event loop's part never suspends, and can run here.
         run = run_now if self._transaction.is_announced(participant, name) else self._wait_for
         with in_loop(run, self._transaction.enlist(participant, self._seen, branch=name)):
@@ -120,6 +120,19 @@ class SyncTransaction:
             work.keep()
             self._works.sort(key=lambda each: each is work)
             self._unfinished -= 1
+
+    def _replace_rejected(self, participant: str, name: str) -> None:
+        """Treats a new source as the fallback for those that were rejected for its participant or its branch."""
+        for key in [key for key in self._rejected if key[0] == participant or key[1] == name]:
+            error = self._rejected.pop(key)
+            if key[1] != name:
+                _log.warning(
+                    "%s continues without the branch %r, assuming that %r replaces it. Its source was rejected: %s",
+                    self.gid,
+                    key[1],
+                    name,
+                    error,
+                )
 
     def run_hooks(self, *, patience_s: float | None = None) -> None:
         """Like `ApplicationTransaction.run_hooks`. The hooks run in the block's thread."""

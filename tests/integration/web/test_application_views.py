@@ -442,23 +442,24 @@ async def test_misuse_raises_clear_errors(shop: Shop) -> None:
         shop.client.transaction()
 
 
-@pytest.mark.parametrize(("retries", "orders"), [(False, []), (True, [1])])
-async def test_a_rejected_source_aborts_unless_its_branch_is_enlisted_again(shop, retries, orders):
+@pytest.mark.parametrize(("fallback", "orders"), [(None, []), ("b", [1]), ("c", [1])])
+async def test_a_rejected_source_aborts_unless_it_is_replaced(shop, caplog, fallback, orders):
     def view():
         with shop.engine() as engine, Session(engine) as busy, suppress(TransactionAborted):
             busy.get_one(Stock, "tea")
             with shop.client.transaction() as tx:
-                with pytest.raises(ValueError, match="already in a transaction"), tx.enlist("shop", busy, branch="b"):
-                    pass
                 with tx.enlist("shop", connection):
                     Order.objects.create(number=1)
-                if retries:
+                with pytest.raises(ValueError, match="already in a transaction"), tx.enlist("shop", busy, branch="b"):
+                    pass
+                if fallback:
                     busy.rollback()
-                    with tx.enlist("shop", busy, branch="b"):
+                    with tx.enlist("shop", busy, branch=fallback):
                         pass
-        assert (tx.result.committed, shop.orders) == (retries, orders)
+        assert (tx.result.committed, shop.orders) == (fallback is not None, orders)
 
     await in_thread(view)
+    assert ("continues without the branch 'b'" in caplog.text) is (fallback == "c")
 
 
 async def test_hooks_run_outside_of_all_transactions_and_survive_another_branchs_hook(shop: Shop) -> None:
