@@ -174,7 +174,7 @@ class Operations:
         self._operations[name].undo_refused = undo_refused
         self._unchecked.append(function)
         if declared.participant:  # otherwise, callers use payloads and read the result as plain JSON
-            self._operations[name].add_result_type(declared.hints.get("return", Any))
+            self._operations[name].declare(declared)
         self.may_leave_traces = self.may_leave_traces or undo_refused
         return with_attributes(function, call=declared, **{what.value: self._after(what, name) for what in After})
 

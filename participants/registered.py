@@ -7,10 +7,11 @@ from enum import Enum
 from types import UnionType
 from typing import Any, Final
 
+from outlast.coordinator.client.interface import Declaration
 from outlast.coordinator.reading.annotations import bare_types, class_of, is_pydantic_field, with_constraints_of
 from outlast.coordinator.reading.conversion import Converter, Mismatch, describe
 from outlast.coordinator.reading.json_text import Malformed
-from outlast.coordinator.reading.round_trip import builds_objects, check_result
+from outlast.coordinator.reading.round_trip import builds_objects, check_bytes, check_result
 
 from .calls.call import Call
 from .calls.outcomes import Refuse
@@ -60,6 +61,7 @@ class RegisteredFunction:
 
     __slots__ = (
         "after",
+        "declared_result",
         "defaults",
         "done",
         "field_defaults",
@@ -100,6 +102,8 @@ class RegisteredFunction:
         self.done = Converter(hints.get("done", Any), lenient=True)
         self.returns = hints.get("return", Any)
         self.result_types: list[Converter] = []
+        self.declared_result: Any = Any
+        """The return type that typed calls expect."""
         self.defaults: dict[str, Any] = {}
         for parameter in parameters:
             if parameter.kind is parameter.VAR_KEYWORD:
@@ -157,8 +161,19 @@ class RegisteredFunction:
             if name not in arguments and self.second_validation is None:  # `validate_call` applies them itself
                 arguments[name] = self.default(name)
         writes = self.outside_writes(refusable=refusable)
-        check = self._check_result if self.result_types else None
+        check = self._check_result if self.result_types or self.declared_result is not Any else None
         return Call(self.name, lambda target: self.function(target, **arguments), writes, check, self.placement)
+
+    def declare(self, declared: Declaration[..., Any]) -> None:
+        """Applies what typed calls rely on: the return type, and constraints that only the declaration has."""
+        self.declared_result = declared.hints.get("return", Any)
+        self.add_result_type(self.declared_result)
+        bare_hints, inherited = hints_of(self.function), {}
+        for name, parameter in declared.signature.parameters.items():
+            own, hint = self.kinds[name].hint, with_constraints_of(parameter.default, declared.hints.get(name, Any))
+            if Any not in (own, hint) and own != hint and own == bare_hints[name]:
+                inherited[name] = Converter(hint)
+        self.kinds = self.kinds | inherited  # a new dict, because `validate_call` sees only the function's own
 
     def add_result_type(self, hint: Any) -> None:
         """Notes that a caller, or a function that follows this operation, reads the result as `hint`."""
@@ -167,11 +182,12 @@ class RegisteredFunction:
 
     def _check_result(self, value: object) -> None:
         """Refuses a result that its readers would receive changed. A compensation could no longer refuse it."""
-        for converter in self.result_types:
-            try:
+        try:
+            check_bytes(self.declared_result, value)
+            for converter in self.result_types:
                 check_result(converter, value)
-            except Mismatch as error:
-                raise Refuse(f"bad_result: result{error.path} of {self.name} {error.problem}") from error
+        except Mismatch as error:
+            raise Refuse(f"bad_result: result{error.path} of {self.name} {error.problem}") from error
 
     def outside_writes(self, *, refusable: bool) -> OutsideWrites:
         """What happens if this operation, or a function that follows it, writes outside its branch."""

@@ -1,5 +1,6 @@
 """Connects a registered function to typed calls: its `call`, `undo`, `confirm` and `cancel`, and their types."""
 
+import inspect
 import typing
 from collections.abc import Callable, Coroutine
 from functools import update_wrapper
@@ -7,7 +8,7 @@ from types import FunctionType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
 from outlast.coordinator.client.interface import Declaration
-from outlast.coordinator.reading.annotations import alternatives, bare_types
+from outlast.coordinator.reading.annotations import alternatives, bare_types, is_pydantic_field
 
 from .calls.outcomes import Started
 from .calls.wrappers import hints_of, signature_of
@@ -86,10 +87,20 @@ def require_match(declared: Declaration[..., Any], function: Callable[..., Any])
         other = declared.signature.parameters.get(name)
         if parameter.default is parameter.empty and (other is None or other.default is not other.empty):
             raise TypeError(f"{what}: callers may omit {name!r}, so it needs a default")
+        if other is not None and (promised := _default_of(other)) is not ... and _default_of(parameter) != promised:
+            raise TypeError(f"{what}: the declared default of {name!r} is {promised!r}, not {parameter.default!r}")
     for name in (*declared.signature.parameters, "return"):
         wanted, found = declared.hints.get(name, Any), actual.hints.get(name, Any)
         if Any not in (wanted, found) and bare_types(wanted) != bare_types(found) and wanted != found:
             raise TypeError(f"{what}: {name!r} is declared as {wanted}, but annotated as {found}")
+
+
+def _default_of(parameter: inspect.Parameter) -> Any:
+    """The constant default of a parameter, or `...` if it has none."""
+    default = parameter.default
+    if is_pydantic_field(default):
+        return ... if default.is_required() or default.default_factory is not None else default.default
+    return ... if default is parameter.empty or type(default) is object else default
 
 
 def with_attributes(function: Any, **attributes: Any) -> Any:

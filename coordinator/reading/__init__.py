@@ -10,6 +10,7 @@ json_text       JSON, without rounding numbers
 annotations     the members of unions, and the fields of classes
 conversion      converts JSON values to annotated types
 converted_keys  the dict that conversion returns if it has changed the keys
+pydantic_output turns what a Pydantic model writes into input that it accepts
 table_models    special cases for SQLModel's table classes
 web_forms       notices a form field that loses some of its values
 renamed_fields  notices a stored value whose class has had a field renamed

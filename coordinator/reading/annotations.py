@@ -7,7 +7,7 @@ import typing
 from collections.abc import Mapping
 from functools import cache
 from importlib.util import find_spec
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
@@ -131,3 +131,12 @@ def _hints(kind: type) -> Mapping[str, Any]:
         return typing.get_type_hints(kind, include_extras=True)
     except NameError:  # an annotation names something that is imported only for type checkers
         return dict.fromkeys(kind.__annotations__, Any)
+
+
+def fits_tags(member: Any, value: dict[Any, Any]) -> bool:
+    """Whether `value` can belong to this class of a union, judging by fields such as `kind: Literal["card"]`."""
+    return all(
+        any(value[field.key] in (tag, getattr(tag, "value", tag)) for tag in typing.get_args(field.hint))
+        for field in (fields_in(member) or {}).values()
+        if class_of(field.hint) is Literal and field.key in value
+    )

@@ -13,18 +13,20 @@ import logging
 import re
 import typing
 from base64 import b64decode
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextvars import ContextVar
 from datetime import timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import partial
-from typing import Annotated, Any, Final
+from functools import cache, partial
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from .annotations import alternatives, bare_types, class_of, fields_in, is_pydantic
+from .annotations import alternatives, bare_types, class_of, fields_in, fits_tags, is_pydantic
 from .converted_keys import ConvertedKeys
 from .json_text import ADDRESS_TYPES, ExactFloat, json_of, json_plain, json_value, whole
+from .pydantic_output import literal_enum_member, root_types, without_computed_fields, without_serialization_aliases
 from .table_models import is_table_model
 
 _log = logging.getLogger(__name__)
@@ -102,6 +104,8 @@ class Converter:
             except (TypeError, NameError) as error:
                 if not lenient:
                     raise TypeError(str(error)) from error
+                if dataclasses.is_dataclass(kind):
+                    _warn_of_plain_dicts(describe(hint), str(error))
                 self.unchanged.update(_PLAIN[Any][1])
                 return
         self.is_plain = False
@@ -141,6 +145,11 @@ def describe(hint: Any) -> str:
     """The name of a type in a message, such as "a string"."""
     kind = class_of(hint)
     return _PLAIN[kind][0] if kind in _PLAIN else getattr(kind, "__name__", str(kind))
+
+
+@cache
+def _warn_of_plain_dicts(name: str, why: str) -> None:
+    _log.warning("values of the class %s arrive as plain dicts, because it cannot be built from JSON: %s", name, why)
 
 
 def _has_constraints(hint: Any) -> bool:
@@ -223,16 +232,60 @@ def _with_msgspec(hint: Any) -> Callable[[Any], Any]:
     is_enum = isinstance(hint, type) and issubclass(hint, Enum)
     if is_enum and {type(member.value) for member in hint} not in ({str}, {int}):
         return partial(_member, hint)  # msgspec supports no other values, such as Decimals
-    described = msgspec.inspect.type_info(hint)
+    if typing.get_origin(hint) is Literal and any(isinstance(each, Enum) for each in typing.get_args(hint)):
+        return partial(_member, typing.get_args(hint))
+    try:
+        described = msgspec.inspect.type_info(hint)
+        msgspec.json.Decoder(hint)  # raises TypeError for a union whose members it cannot tell apart
+    except TypeError:
+        if not (isinstance(hint, type) and dataclasses.is_dataclass(hint)):
+            raise
+        if hint not in _being_inspected.get():
+            _field_converters(hint)
+        return partial(_field_by_field, hint)
     if isinstance(described, msgspec.inspect.CustomType) and described.cls not in ADDRESS_TYPES:
         raise TypeError("use a dataclass, a Pydantic model, a msgspec struct or a TypedDict")
-    msgspec.json.Decoder(hint)  # raises TypeError for a union whose members it cannot tell apart
     return partial(_by_msgspec, hint)
 
 
-def _member(kind: type[Enum], value: Any) -> Any:
+def _member(members: Iterable[Any], value: Any) -> Any:
     text = json_plain(value)
-    return next((member for member in kind if json_of(member) == text), NotImplemented)
+    return next((member for member in members if json_of(member) == text), NotImplemented)
+
+
+_being_inspected: Final[ContextVar[frozenset[type]]] = ContextVar("outlast_being_inspected", default=frozenset())
+"""Stops the recursion for a class that contains itself."""
+
+
+@cache
+def _field_converters(kind: type) -> Mapping[str, Converter]:
+    """The converters for the fields of a dataclass. Raises `TypeError` or `NameError` if a field has none."""
+    if any(isinstance(each, dataclasses.InitVar) for each in typing.get_type_hints(kind).values()):
+        raise TypeError("the value of an InitVar is not stored, so it cannot be sent")
+    token = _being_inspected.set(_being_inspected.get() | {kind})
+    try:
+        return {name: Converter(field.hint) for name, field in (fields_in(kind) or {}).items()}
+    finally:
+        _being_inspected.reset(token)
+
+
+def _field_by_field(kind: type, value: Any) -> Any:
+    """Builds a dataclass that msgspec does not support, such as one that has a union of dataclasses as a field."""
+    if type(value) is not dict:
+        return NotImplemented
+    converters = _field_converters(kind)
+    instance = _instance(
+        kind, {name: _part(converters[name], value[name], name) for name in converters if name in value}
+    )
+    for field in dataclasses.fields(kind):
+        if field.init and not hasattr(instance, field.name):
+            raise Mismatch("is missing", path_step(field.name))
+    try:
+        if hasattr(instance, "__post_init__"):
+            instance.__post_init__()
+    except Exception as error:
+        raise Mismatch(f"is invalid: {type(error).__name__}: {error}") from error
+    return instance
 
 
 def _by_msgspec(hint: Any, value: Any) -> Any:
@@ -335,7 +388,14 @@ def _translated(hint: Any, value: Any, for_pydantic: bool) -> Any:
     if not for_pydantic and (constrained := _constrained_converter(hint)) is not None:
         return constrained.convert(value)
     members = bare_types(hint)
+    if for_pydantic:
+        members = tuple(root for member in members for root in root_types(member))
+        if (member := literal_enum_member(members, value)) is not NotImplemented:
+            return member
     if type(value) in (list, dict):
+        if len(members) > 1 and type(value) is dict:
+            # If no class fits, a validator may still normalize the tag.
+            members = tuple(each for each in members if each is not type(None) and fits_tags(each, value)) or members
         classes = [member for member in members if member is not type(None)]
         if for_pydantic and len(classes) == 1 and is_table_model(classes[0]):
             # Not validated, because the class's own constructor accepts unset keys and runs no validators.
@@ -344,7 +404,9 @@ def _translated(hint: Any, value: Any, for_pydantic: bool) -> Any:
             if for_pydantic or not is_pydantic(member):  # `_other_class` translates a model inside a dataclass
                 value = _map_parts(member, value, partial(_translated, for_pydantic=for_pydantic))
         if for_pydantic and type(value) is dict:
-            value = _without_computed_fields(members, value)
+            value = without_computed_fields(members, value)
+            if len(classes) == 1:
+                value = without_serialization_aliases(classes[0], value)
     elif type(value) in (float, ExactFloat):
         if float in members:
             return float(value)
@@ -382,23 +444,6 @@ def _constrained_converter(hint: Any) -> Converter | None:
             return None
         _constrained_converters[id(hint)] = hint, Converter(hint, lenient=True)
     return _constrained_converters[id(hint)][1]
-
-
-def _without_computed_fields(members: tuple[Any, ...], value: dict[str, Any]) -> dict[str, Any]:
-    """Pydantic writes a model's computed fields, but rejects them as input if the model has `extra="forbid"`."""
-    computed = {
-        key
-        for member in members
-        if getattr(member, "model_config", {}).get("extra") == "forbid"
-        for name, field in getattr(member, "model_computed_fields", {}).items()
-        for key in (name, field.alias)
-    }
-    if not computed:
-        return value
-    stored = {
-        key for member in members for field in (fields_in(member) or {}).values() for key in (field.key, *field.aliases)
-    }
-    return {key: each for key, each in value.items() if key in stored or key not in computed}
 
 
 def _map_parts(hint: Any, value: Any, function: Callable[[Any, Any], Any]) -> Any:

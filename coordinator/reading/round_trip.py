@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from datetime import date, time
 from decimal import Decimal
+from enum import Enum
 from typing import Any, Final, Literal
 from uuid import UUID
 
@@ -21,6 +22,8 @@ from .table_models import is_table_model, unsaved_relationship
 
 _MISSING: Final = object()
 _JSON_SCALARS: Final = (str, int, float, bool, type(None))
+_JSON_TYPES: Final = (*_JSON_SCALARS, list, dict)
+_BYTES: Final = (bytes, bytearray, memoryview)
 _SEQUENCES: Final = (list, tuple, deque)
 _EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
 
@@ -43,6 +46,7 @@ def written_argument(converter: Converter, value: Any) -> Any:
         text = json_of(value)
     except (TypeError, ValueError) as error:
         raise Mismatch(f"cannot be sent: {error}") from error
+    check_bytes(converter.hint, value)
     written = json_value(text)
     if may_refer(text):
         return _around_placeholders(converter.hint, value, written)
@@ -68,12 +72,46 @@ def check_result(converter: Converter, value: Any) -> None:
     _compare(value, converter.restore(written, None), "", validated=_parts(value) is None)
 
 
+def check_bytes(hint: Any, value: Any) -> None:
+    """Raises `Mismatch` for bytes that are annotated as a string, or the reverse. Base64 would garble either one."""
+    if type(value) is hint and hint in _JSON_TYPES:
+        return
+    members = [member for member in bare_types(hint) if member is not type(None)]
+    if Any in members or object in members:
+        return
+    if isinstance(value, _BYTES) and str in members and not any(kind in members for kind in _BYTES):
+        raise Mismatch("is bytes, but is annotated as str, so it would arrive as base64 text. Call .decode()")
+    if isinstance(value, str) and members == [bytes]:
+        raise Mismatch("is a str, but is annotated as bytes, so it would be decoded as base64. Call .encode()")
+    if len(members) > 1:
+        members = [member for member in members if class_of(member) is type(value)]
+    if len(members) != 1 or is_pydantic(type(value)):  # a model has converted its own fields
+        return
+    if not typing.get_args(members[0]) and fields_in(members[0]) is None:
+        return
+    parts = dict(enumerate(value)) if isinstance(value, set | frozenset) else _parts(value) or {}
+    for key, part in parts.items():
+        if type(part) not in (int, float, bool, type(None)):
+            try:
+                check_bytes(hint_of_part(members[0], key), part)
+            except Mismatch as error:
+                raise Mismatch(error.problem, path_step(key) + error.path) from None
+    if isinstance(value, Mapping) and fields_in(members[0]) is None:
+        for name in value:
+            try:
+                check_bytes(typing.get_args(members[0])[0], name)
+            except Mismatch as error:
+                raise Mismatch(f"has a key that {error.problem}") from None
+
+
 def builds_objects(hint: Any, seen: frozenset[type] = frozenset()) -> bool:
     """Whether converting to `hint` can run the application's classes or validators, and so change a value."""
     if is_pydantic(hint):
         return True
     for member in bare_types(hint):
         kind, fields = class_of(member), fields_in(member)
+        if isinstance(kind, type) and issubclass(kind, Enum):
+            return True
         if fields is None:
             if is_pydantic(member) or any(builds_objects(part, seen) for part in typing.get_args(member)):
                 return True
@@ -112,7 +150,11 @@ def _has(written: Any, key: str | int) -> bool:
 def _around_placeholders(hint: Any, value: Any, written: Any) -> Any:
     """Applies `written_argument` to each part of `value` whose annotation is certain."""
     members = [member for member in bare_types(hint) if member is not type(None)]
-    if len(members) > 1 or (type(written) is dict and MARK in written):
+    if type(written) is dict and MARK in written:
+        return written
+    if _is_object(value):
+        _require_own_class(members, value)
+    if len(members) > 1:
         return written
     if is_pydantic(hint) or is_pydantic(members[0] if members else None):
         return written  # its validators may accept more than the annotations of its fields say
@@ -123,6 +165,19 @@ def _around_placeholders(hint: Any, value: Any, written: Any) -> Any:
             except Mismatch as error:
                 raise Mismatch(error.problem, path_step(key) + error.path) from error
     return written
+
+
+def _require_own_class(members: list[Any], value: Any) -> None:
+    """Raises `Mismatch` if the annotation alone shows that an object would arrive as an instance of another class."""
+    kind = _origin(type(value))
+    classes = [_origin(class_of(member)) for member in members if fields_in(member) is not None]
+    if kind not in classes:
+        if classes and len(classes) == len(members) and not any(issubclass(each, dict) for each in classes):
+            raise _other_class(kind, classes[0], "")
+    elif getattr(getattr(kind, "__struct_config__", None), "tag", None) is None:
+        first = next(each for each in classes if fields_of(each) == fields_of(kind))
+        if first is not kind:
+            raise _other_class(kind, first, "")
 
 
 # ------------------------------------------------------------------------------------------------ unset fields
@@ -173,6 +228,9 @@ def _compare(sent: Any, arrived: Any, path: str, *, validated: bool) -> None:
         return  # the annotation asks for plain JSON
     parts, arrived_parts = _parts(sent), _parts(arrived)
     if parts is None or arrived_parts is None:
+        if _is_confused(sent, arrived):
+            problem = f"is a {type(sent).__name__}, but would arrive as a {type(arrived).__name__} with the same JSON"
+            raise Mismatch(f"{problem}. Annotate it with its own type, or give each enum distinct values", path)
         if validated and not _is_same(sent, arrived):
             raise Mismatch(_NANOSECONDS if getattr(sent, "nanosecond", 0) else _CHANGED, path)
         return
@@ -184,14 +242,25 @@ def _compare(sent: Any, arrived: Any, path: str, *, validated: bool) -> None:
             _compare(part, arrived_parts[key], path + path_step(key), validated=validated)
 
 
+def _is_confused(sent: Any, arrived: Any) -> bool:
+    """Whether an enum member arrived as an unrelated one. Two copies of the same enum are interchangeable."""
+    if not (isinstance(sent, Enum) and isinstance(arrived, Enum)) or type(sent) is type(arrived):
+        return False
+    return str(sent.name).lower() != str(arrived.name).lower()
+
+
+def _other_class(kind: type, other: type, path: str) -> Mismatch:
+    return Mismatch(
+        f"is a {kind.__name__}, but would arrive as a {other.__name__}. Name {kind.__name__} in the annotation, "
+        'and give each class of a union a tag, such as `kind: Literal["card"] = "card"`',
+        path,
+    )
+
+
 def _compare_objects(sent: Any, arrived: Any, path: str) -> None:
-    kind, other = _class(sent), _class(arrived)
+    kind, other = _origin(type(sent)), _origin(type(arrived))
     if kind is not other:
-        raise Mismatch(
-            f"is a {kind.__name__}, but would arrive as a {other.__name__}. Name {kind.__name__} in the annotation, "
-            'and give each class of a union a tag, such as `kind: Literal["card"] = "card"`',
-            path,
-        )
+        raise _other_class(kind, other, path)
     if is_table_model(kind):
         _compare_table_models(sent, arrived, path)
     for name in (*(fields_of(kind) or ()), *(getattr(sent, "__pydantic_extra__", None) or ())):
@@ -216,9 +285,9 @@ def _field(value: Any, name: str) -> Any:
     return extra[name] if name in extra else getattr(value, name, _MISSING)
 
 
-def _class(value: Any) -> type:
-    """The class of an object. Pydantic makes a class for each `Page[Item]`, which counts as `Page`."""
-    return getattr(value, "__pydantic_generic_metadata__", {}).get("origin") or type(value)
+def _origin(kind: type) -> type:
+    """Pydantic makes a class for each `Page[Item]`, which counts as `Page`."""
+    return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
 
 
 def _sort_key(value: Any) -> bytes:

@@ -185,7 +185,7 @@ def test_a_caller_imports_no_participant_code():
     program = "import sys; from outlast import Interface, Saga, SyncClient; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", program], check=True, capture_output=True, text=True).stdout
     assert "outlast.coordinator.client.interface" in modules
-    assert not re.findall(r"outlast\.participants|apsw|asyncpg|asyncmy|pydantic", modules)
+    assert not re.findall(r"outlast\.participants|apsw|asyncpg|asyncmy|(?<!\.)pydantic", modules)
 
 
 @pytest.mark.slow

@@ -2,9 +2,10 @@
 
 import sqlite3
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import InitVar, dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from enum import Enum
 from typing import Annotated, Any, Generic, Literal, TypedDict, TypeVar
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
@@ -13,8 +14,8 @@ import pydantic
 import pytest
 from pydantic import BaseModel, Field
 
-from outlast import Operations, Refuse, Saga, SyncClient, testing
-from outlast.coordinator.reading.json_text import json_of
+from outlast import Interface, Operations, Refuse, Saga, SyncClient, testing
+from outlast.coordinator.reading.json_text import json_of, json_value
 from outlast.participants.operations import After
 from outlast.participants.sqlite import SqliteManager
 
@@ -104,6 +105,58 @@ class Tree(TypedDict):
     children: list["Tree"]
 
 
+Paid = Enum("Paid", "PENDING SETTLED")
+Failed = Enum("Failed", "DECLINED FRAUD")
+
+
+@dataclass
+class Charge:
+    order: int
+
+
+@dataclass
+class Refund:
+    order: int
+
+
+@dataclass
+class ByCard:
+    kind: Literal[Paid.SETTLED] = Paid.SETTLED
+
+
+@dataclass
+class ByInvoice:
+    kind: Literal[Paid.PENDING] = Paid.PENDING
+
+
+@dataclass(frozen=True)
+class Receipt:
+    total: Decimal
+    method: ByCard | ByInvoice
+    when: date | datetime = date(2026, 1, 1)
+    replaces: "Receipt | None" = None
+    note: str = ""
+
+    def __post_init__(self):
+        if self.total < 0:
+            raise ValueError("negative")
+
+
+class Text(BaseModel):
+    kind: Literal["text"] = "text"
+    body: str
+
+
+class Binary(BaseModel):
+    kind: Literal["binary"] = "binary"
+    body: bytes
+
+
+class CamelCase(BaseModel, serialize_by_alias=True):
+    unit_count: int = Field(0, serialization_alias="unitCount")
+    state: Literal[Paid.SETTLED] = Paid.SETTLED
+
+
 def service(hint, result=None, *, participant="shop", returns=Any, done=Any):
     """An operation that takes a `hint`, and returns `result` or else its argument."""
 
@@ -131,6 +184,7 @@ def returned(result, **types):
 
 
 CHANGING = [
+    (Paid | Failed, Failed.FRAUD, " of echo is a Failed, but would arrive as a Paid"),
     (Price, Price(cents=5), r"\.cents of echo would arrive with a different value.*idempotent"),
     (list[Price], [Price(cents=5)], r"\[0\]\.cents of echo would arrive with a different value"),
     (dict[UUID, Taxed], {UUID(int=1): Taxed(500)}, r"\.0000.*\.cents of echo would arrive with a different value"),
@@ -268,3 +322,91 @@ def test_a_bad_result_rolls_the_operation_back(tmp_path):
             assert "bad_result: result.cents of charge" in txn.reason
     with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
         assert connection.execute("SELECT * FROM charge").fetchall() == []
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Receipt, Receipt(Decimal("4.50"), ByInvoice(), datetime(2026, 1, 2, 3, tzinfo=UTC))),
+        (list[Receipt], [Receipt(Decimal(1), ByCard(), replaces=Receipt(Decimal(2), ByInvoice()))]),
+        (Annotated[Text | Binary, Field(discriminator="kind")], Text(body="YWJj")),
+        (Annotated[Text | Binary, Field(discriminator="kind")], Binary(body=b"abc")),
+        (pydantic.RootModel[bytes], pydantic.RootModel[bytes](b"abc")),
+        (CamelCase, CamelCase(unit_count=3)),
+    ],
+)
+def test_an_object_arrives_equal_as_an_argument_and_as_a_result(hint, value):
+    operations, call = service(hint, returns=hint)
+    assert arrived(hint, value) == value
+    assert operations.run(None, json_of({"op": "echo", "value": value})) == value
+    assert call(value).returns.convert(json_value(json_of(value))) == value
+
+
+@pytest.mark.parametrize(
+    ("value", "problem"),
+    [
+        ({"method": {}}, "value.total of echo is missing"),
+        ({"total": "x", "method": {}}, "value.total of echo must be a decimal"),
+        ({"total": -1, "method": {}}, "ValueError: negative"),
+    ],
+)
+def test_a_dataclass_with_a_union_is_validated(value, problem):
+    with pytest.raises(Refuse, match=problem):
+        service(Receipt)[0].run(None, json_of({"op": "echo", "value": value}))
+
+
+def test_a_class_that_cannot_be_built_is_reported(caplog):
+    @dataclass
+    class Scaled:
+        factor: InitVar[int]
+
+    service(int, done=Scaled)
+    assert "Scaled arrive as plain dicts" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "remedy"),
+    [
+        (str | None, b"tea", "decode"),
+        (bytes, "deadbeef", "encode"),
+        (list[str], ["a", b"b"], "decode"),
+        (set[str], {b"b"}, "decode"),
+        (Receipt, Receipt(Decimal(1), ByCard(), note=b"x"), "decode"),
+    ],
+)
+def test_bytes_and_strings_are_not_mistaken_for_each_other(hint, value, remedy):
+    with pytest.raises(ValueError, match=rf"Call \.{remedy}"):
+        arrived(hint, value)
+    with pytest.raises(Refuse, match=rf"bad_result.*Call \.{remedy}"):
+        returned(value, returns=hint)
+
+
+def test_an_operation_without_typed_calls_may_return_bytes_as_base64():
+    assert returned(b"tea", returns=str, done=str, participant="") == b"tea"
+
+
+@pytest.mark.parametrize("hint", [Charge | Refund, Charge, Charge | None])
+def test_an_object_with_a_placeholder_keeps_its_class(hint):
+    order = Saga().step(service(int, returns=int)[1](1)).result
+    call = service(hint)[1]
+    assert call(Charge(order)).payload["value"].keys() == {"order"}
+    with pytest.raises(ValueError, match="is a Refund, but would arrive as a Charge"):
+        call(Refund(order))
+
+
+def test_an_implementation_keeps_the_declared_defaults_and_constraints():
+    @Interface("bank").declare
+    def debit(cents: Annotated[int, Field(gt=0)], currency: str = "EUR", fee: int = ...): ...
+
+    def in_dollars(_branch, cents: int, currency: str = "USD", fee: int = 1): ...
+
+    def in_euros(_branch, cents: int, currency: str = "EUR", fee: int = 1):
+        return cents + fee, currency
+
+    operations = Operations()
+    with pytest.raises(TypeError, match="the declared default of 'currency' is 'EUR', not 'USD'"):
+        operations.implement(debit)(in_dollars)
+    operations.implement(debit)(in_euros)
+    assert operations.run(None, json_of(debit(5))) == (6, "EUR")
+    with pytest.raises(Refuse, match="greater than 0"):
+        operations.run(None, b'{"op": "debit", "cents": -5}')

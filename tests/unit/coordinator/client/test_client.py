@@ -110,6 +110,7 @@ def test_importing_the_client_loads_no_node_modules() -> None:
         "outlast.coordinator.reading.converted_keys",
         "outlast.coordinator.reading.false_approvals",
         "outlast.coordinator.reading.json_text",
+        "outlast.coordinator.reading.pydantic_output",
         "outlast.coordinator.reading.references",
         "outlast.coordinator.reading.round_trip",
         "outlast.coordinator.reading.table_models",
