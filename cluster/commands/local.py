@@ -57,7 +57,8 @@ def interruptible(work: Callable[[], Awaitable[int]]) -> int:
         task = asyncio.ensure_future(work())
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            loop.add_signal_handler(number, task.cancel)
+            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # as under `nohup`
+                loop.add_signal_handler(number, task.cancel)
         try:
             return await task
         except asyncio.CancelledError:
@@ -253,7 +254,10 @@ async def _keep(cluster: LocalCluster, data: Path) -> None:
     while True:
         await asyncio.sleep(_LOOK_S)
         running = await cluster.note_deaths()
-        if running is None or running.down or running.owner != mine:
+        if running is None:
+            say(f"stopping, because {cluster.data} was moved or deleted", on_stderr=True)
+            return
+        if running.down or running.owner != mine:
             say("stopped by `outlast down`", on_stderr=True)
             return
         now = _alive(cluster)

@@ -14,7 +14,7 @@ from outlast.coordinator.reading.files import Unusable, path_of, tokens_in, warn
 from outlast.participants.cli.argument_types import a_path
 
 from ..http_client import ApiResponse, Caller, NotConnected, Unreachable, Unverified
-from ..local.layout import Running, read_running
+from ..local.layout import Running, read_running, running_original
 from ..local.process import ProcessTrouble
 from ..response_checks import Refusal
 from .options import add_data, add_json, has_data_option
@@ -122,6 +122,8 @@ def _nodes(arguments: argparse.Namespace) -> tuple[Sequence[str], Path | None, P
             f"no node is running in {arguments.data}; start the cluster with `outlast up --data "
             f"{shlex.quote(str(arguments.data))}`"
         )
+    if (original := running_original(arguments.data)) is not None:
+        complain(f"warning: {arguments.data} is a copy of {original}, so this command uses the cluster there", OK)
     random.shuffle(alive)
     return alive, *node_access(arguments, running)
 

@@ -90,6 +90,7 @@ from outlast.participants.settings import ServerSettings
 from outlast.participants.sqlite import SqliteManager
 
 NODES = os.environ.get("NODES", "http://127.0.0.1:7001 http://127.0.0.1:7002 http://127.0.0.1:7003").split()
+DATA = Path(os.environ.get("SHOP_DATA", Path(__file__).parent))
 
 
 def managers(folder: Path) -> dict[str, SqliteManager]:
@@ -102,7 +103,7 @@ def managers(folder: Path) -> dict[str, SqliteManager]:
 async def main() -> None:
     async with contextlib.AsyncExitStack() as stack:
         client = await stack.enter_async_context(Client(NODES))
-        for name, manager in managers(Path()).items():
+        for name, manager in managers(DATA).items():
             settings = ServerSettings(name=name, coordinators=tuple(NODES))
             participant = await start(manager, settings=settings)
             stack.push_async_callback(participant.stop)
@@ -210,8 +211,7 @@ class TheLeaderDies(unittest.TestCase):
         self.nodes = [node["url"] for node in json.loads(self.outlast("up", "--detach", "--json"))["nodes"]]
         serving = subprocess.Popen(
             [sys.executable, str(HERE / "serve.py")],
-            cwd=self.folder,
-            env={**os.environ, "NODES": " ".join(self.nodes)},
+            env={**os.environ, "NODES": " ".join(self.nodes), "SHOP_DATA": str(self.folder)},
             stdout=subprocess.PIPE,
         )
         self.addCleanup(serving.communicate)

@@ -36,10 +36,11 @@ from .layout import (
     locked,
     read_layout,
     read_running,
+    running_original,
     write_running,
 )
 from .leaders import STATUS_S, Leader, find_leader, status
-from .ports import require_free
+from .ports import consecutive_ports, require_free
 from .process import (
     TERM_GRACE_S,
     Identity,
@@ -75,6 +76,15 @@ class AlreadyRunning(ProcessTrouble):
 
 class NotRunning(ProcessTrouble):
     """There is no such cluster, or it is not running."""
+
+
+def _require_own_processes(data: Path) -> None:
+    """Keep a command in a copied directory from stopping the processes of the original."""
+    if (original := running_original(data)) is not None:
+        raise AlreadyRunning(
+            f"{data} is a copy of {original}, whose cluster is still running on the same ports. Stop that cluster with "
+            f"`outlast down --data {quote(str(original))}`, or delete the copy to create a separate cluster"
+        )
 
 
 class LocalCluster:
@@ -122,6 +132,7 @@ class LocalCluster:
         running, configs = read_running(folder), read_layout(folder)
         if running is None or not configs:
             raise NotRunning(f"there is no cluster in {data}; start one with `outlast up --data {quote(str(data))}`")
+        _require_own_processes(folder)
         cluster = cls(folder, nodes=len(configs), detached=True)
         owner = running.owner
         cluster._owner = owner if owner is not None and owner.alive else None
@@ -271,6 +282,7 @@ class LocalCluster:
                 down=down,
                 ca=None if self.ca is None else str(self.ca.resolve()),
                 token_file=None if token_file is None else str(token_file.resolve()),
+                directory=str(self.data),
             ),
         )
 
@@ -308,6 +320,12 @@ class LocalCluster:
         except OSError as error:
             raise ProcessTrouble(f"{self.data} cannot be created: {error.strerror}; use another --data") from error
         async with locked(self.data):
+            if self._port is not None and not read_layout(self.data):
+                # The ports cannot be changed once the directory records them.
+                for port in consecutive_ports(self._port, 2 * self._wanted):
+                    offset = port - self._port
+                    use = "API" if offset < self._wanted else "replication"
+                    require_free(port, f"n{offset % self._wanted + 1}'s {use}")
             self._laid_out()
             await self._require_down()
             for node in self._configs:
@@ -356,6 +374,7 @@ class LocalCluster:
         running = read_running(self.data)
         if running is None:
             return
+        _require_own_processes(self.data)
         alive = [row for row in running.nodes if row.identity is not None and row.identity.alive]
         owner = running.owner
         kept = owner is not None and owner.alive and owner != Identity.mine() and not running.down

@@ -80,6 +80,7 @@ class Running:
     owner: the process that the others must not outlive; None for a detached cluster.
     down: a command has stopped the cluster, so the owner can stop watching it.
     ca, token_file: the paths that clients need if the nodes use TLS and require a token.
+    directory: where the file was written. Older versions did not record it.
     """
 
     cluster: str
@@ -89,10 +90,48 @@ class Running:
     down: bool = field(default=False)
     ca: str | None = None
     token_file: str | None = None
+    directory: str | None = None
 
 
 def read_running(data: Path) -> Running | None:
-    """Read `cluster.json`, or return None if it does not exist. Raises `ProcessTrouble` if it is invalid."""
+    """Read `cluster.json`, or return None if it does not exist. Raises `ProcessTrouble` if it is invalid.
+
+    If the directory has been moved or copied, the paths in the result point into its new location.
+    """
+    running = _read_running(data)
+    if running is None or running.directory is None:
+        return running
+    origin = Path(running.directory)
+    if os.path.exists(origin) and origin.samefile(data):
+        return running
+    return _relocated(running, origin, data.absolute())
+
+
+def running_original(data: Path) -> Path | None:
+    """The directory from which `data` was copied, if the processes that `data` lists are still running there."""
+    copy = _read_running(data)
+    if copy is None or copy.directory is None or not os.path.exists(copy.directory) or data.samefile(copy.directory):
+        return None
+    original = _read_running(Path(copy.directory))
+    if original is None or original.cluster != copy.cluster:
+        return None
+    shared = {row.identity for row in copy.nodes} & {row.identity for row in original.nodes}
+    return Path(copy.directory) if any(each is not None and each.alive for each in shared) else None
+
+
+def _relocated(running: Running, old: Path, new: Path) -> Running:
+    def moved(word: str) -> str:
+        return str(new / Path(word).relative_to(old)) if Path(word).is_relative_to(old) else word
+
+    return replace(
+        running,
+        services=tuple(replace(row, arguments=tuple(map(moved, row.arguments))) for row in running.services),
+        ca=running.ca and moved(running.ca),
+        token_file=running.token_file and moved(running.token_file),
+    )
+
+
+def _read_running(data: Path) -> Running | None:
     path = data / "cluster.json"
     try:
         plain = json.loads(path.read_text())
@@ -105,6 +144,7 @@ def read_running(data: Path) -> Running | None:
             down=plain.get("down", False) is True,
             ca=None if ca is None else _text(ca),
             token_file=None if token_file is None else _text(token_file),
+            directory=None if plain.get("directory") is None else _text(plain["directory"]),
         )
     except FileNotFoundError:
         return None

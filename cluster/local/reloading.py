@@ -6,6 +6,7 @@ even by SIGKILL.
 """
 
 import asyncio
+import glob
 import importlib.util
 import logging
 import os
@@ -78,12 +79,19 @@ async def _changes(directories: list[Path], files: set[Path], stop: asyncio.Even
 
     logging.getLogger("watchfiles").setLevel(logging.WARNING)
     is_source = watchfiles.PythonFilter()
+    is_visible = watchfiles.DefaultFilter()
+
+    def matters(kind: watchfiles.Change, path: str) -> bool:
+        if kind is watchfiles.Change.added and is_visible(kind, path) and os.path.isdir(path):
+            return bool(glob.glob("*.py", root_dir=path))  # moving a package causes no events for its files
+        return is_source(kind, path) or Path(path) in files
+
     outside = [each for each in files if each.exists() and not any(map(each.is_relative_to, directories))]
     try:
         async for changed in watchfiles.awatch(
             *directories,
             *outside,
-            watch_filter=lambda kind, path: is_source(kind, path) or Path(path) in files,
+            watch_filter=matters,
             stop_event=stop,
             ignore_permission_denied=True,
         ):

@@ -138,3 +138,14 @@ def test_a_missing_watchfiles_names_the_extra(tmp_path):
         [sys.executable, "-c", program, *arguments], cwd=tmp_path, capture_output=True, text=True, check=False
     )
     assert (done.returncode, "install outlast[reload]" in done.stderr) == (1, True), done.stderr
+
+
+async def test_a_package_that_is_moved_into_place_causes_a_restart(tmp_path, tmp_path_factory):
+    package = tmp_path_factory.mktemp("package")
+    (package / "__init__.py").touch()
+    project = Project(tmp_path)
+    project.save(STOCK.format(version=1))
+    with project.serving():
+        await project.serves(1)
+        package.rename(tmp_path / "prices")
+        assert await project.prints("restarting, because prices")

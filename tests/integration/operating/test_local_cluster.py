@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import signal
 import socket
 import stat
@@ -19,6 +20,7 @@ from typing import IO
 
 import pytest
 
+from outlast.cluster.commands.local import interruptible
 from outlast.cluster.local.cluster import AlreadyRunning, LocalCluster, NotRunning, ProcessTrouble, Service, register
 from outlast.cluster.local.layout import read_layout, read_running
 from outlast.cluster.local.ports import free_ports
@@ -605,3 +607,37 @@ async def test_recording_an_exit_late_keeps_the_down_flag(tmp_path: Path) -> Non
         running = await cluster.note_deaths()
         assert running is not None
         assert running.down
+
+
+def test_a_copied_directory_leaves_the_original_alone(tmp_path):
+    original, copy = tmp_path / "original", tmp_path / "copy"
+    try:
+        outlast("up", "--data", original, "--nodes", 1, "--shop", "--detach")
+        shutil.copytree(original, copy)
+        for words in (["down"], ["up", "--detach"]):
+            assert f"is a copy of {original}" in outlast(*words, "--data", copy, status=1).stderr
+        assert f"is a copy of {original}" in outlast("tx", "list", "--data", copy).stderr
+        assert [each.alive for each in identities(original)] == [True] * 4
+    finally:
+        outlast("down", "--data", original)
+    assert str(copy / "shop") in LocalCluster.open(copy).services["inventory"].program.arguments
+    moved = original.rename(tmp_path / "moved")
+    assert str(moved / "shop") in LocalCluster.open(moved).services["inventory"].program.arguments
+
+
+def test_a_port_that_is_in_use_is_not_recorded(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        assert "is in use" in outlast("up", "--data", tmp_path, "--port", other.getsockname()[1], status=1).stderr
+    assert read_layout(tmp_path) == ()
+
+
+@pytest.mark.parametrize("has_nohup", [True, False])
+def test_sighup_interrupts_a_command_unless_it_runs_under_nohup(has_nohup):
+    async def work():
+        return signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+
+    previous = signal.signal(signal.SIGHUP, signal.SIG_IGN if has_nohup else signal.SIG_DFL)
+    try:
+        assert interruptible(work) is has_nohup
+    finally:
+        signal.signal(signal.SIGHUP, previous)
