@@ -151,6 +151,7 @@ CREDENTIALS: Final[Shape] = {
     "needs_reload": [printable],
     "needs_restart": [printable],
     "client_cas": [printable],
+    "node_cas": [printable],
     "edited_settings": [lambda value: isinstance(value, str)],
     "config_error": lambda value: value is None or isinstance(value, str),
     "missing_files": [lambda value: isinstance(value, str)],

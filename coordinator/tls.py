@@ -14,6 +14,7 @@ sign with `tls.ca` can therefore impersonate a node. Keep that CA's key secret, 
 """
 
 import ipaddress
+import logging
 import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -31,7 +32,17 @@ from .config import ConfigError, NodeConfig, ParticipantFiles, TlsFiles, split_a
 from .reading.file_changes import changed, digests
 from .reading.files import Unusable, refuse_readable_by_all
 from .reading.pem import why_refused
-from .serving.tls import UNREADABLE, URN, certificates_in, empty_context, warn_of_end
+from .serving.tls import (
+    UNREADABLE,
+    URN,
+    certificates_in,
+    empty_context,
+    handshake_error,
+    require_replaceable,
+    warn_of_end,
+)
+
+_log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 
@@ -151,14 +162,21 @@ def check_dates(certificate: x509.Certificate, path: Path, what: str, now: datet
 
 def _check_issuer(chain: Sequence[x509.Certificate], issuers: Path, what: str, path: Path, issuers_what: str) -> None:
     """Raise `ConfigError` unless a certificate in `chain` was issued by a CA in the file `issuers`."""
-    for authority in read_certificates(issuers, issuers_what):
-        for certificate in chain:
-            try:
-                certificate.verify_directly_issued_by(authority)
-            except (*UNREADABLE, TypeError, InvalidSignature):
-                continue
-            return
-    raise ConfigError(f"{what}: {path} was not issued by the CA in {issuers} ({issuers_what})")
+    if not any(_has_issued(authority, chain) for authority in read_certificates(issuers, issuers_what)):
+        raise ConfigError(
+            f"{what}: {path} was not issued by the CA in {issuers} ({issuers_what}). If an intermediate CA issued it, "
+            f"append that CA's certificate to {path.name}"
+        )
+
+
+def _has_issued(authority: x509.Certificate, chain: Sequence[x509.Certificate]) -> bool:
+    for certificate in chain:
+        try:
+            certificate.verify_directly_issued_by(authority)
+        except (*UNREADABLE, TypeError, InvalidSignature):
+            continue
+        return True
+    return False
 
 
 def _check_authority(path: Path, what: str, now: datetime) -> None:
@@ -185,6 +203,7 @@ def client_context(ca: Path | None) -> ssl.SSLContext:
     except OSError as error:
         raise _no_authority(ca, error) from error
     context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA may be an intermediate
     return context
 
 
@@ -216,6 +235,7 @@ class Tls:
     expiry: when the loaded certificates expire, as a Unix timestamp for each setting. The files may be newer.
     digests: the hash of each setting's file when it was last loaded.
     authorities: all the CAs that each setting has loaded since the node started.
+    presented: the certificate that each setting has loaded last.
     """
 
     config: NodeConfig
@@ -227,11 +247,18 @@ class Tls:
     expiry: dict[str, float] = field(default_factory=dict)
     digests: dict[str, bytes] = field(default_factory=dict)
     authorities: dict[str, frozenset[x509.Certificate]] = field(default_factory=dict)
+    presented: dict[str, x509.Certificate] = field(default_factory=dict)
 
     @staticmethod
     def load(config: NodeConfig, *, now: datetime | None = None) -> "Tls":
         """Open every file that the settings name. Raises `ConfigError` naming the setting, the file and the remedy."""
-        now = now or datetime.now(UTC)
+        tls = Tls._read(config, now or datetime.now(UTC))
+        if (rejection := tls.rejection()) is not None:
+            _log.error("%s", rejection)  # not fatal, because clients with other CA files may accept the certificate
+        return tls
+
+    @staticmethod
+    def _read(config: NodeConfig, now: datetime) -> "Tls":
         hashes = _digests(config)
         participants = _participants(config.participants, now)
         files = config.tls
@@ -242,6 +269,7 @@ class Tls:
                 expiry=_expiry(config),
                 digests=hashes,
                 authorities=_authorities(config),
+                presented=_presented(config),
             )
         _check(config, files, now)
         raft_server = server_context(files.certificate, files.key)
@@ -265,7 +293,38 @@ class Tls:
             expiry=_expiry(config),
             digests=hashes,
             authorities=_authorities(config),
+            presented=_presented(config),
         )
+
+    def rejection(self) -> str | None:
+        """Why a node with the same CAs would reject this node's certificates, or None if it would accept them."""
+        files = self.config.tls
+        if files is None:
+            return None
+        uses: list[tuple[str, ssl.SSLContext | None, ssl.SSLContext | None, str | None]] = []
+        if len(self.config.nodes) > 1:
+            uses.append(("certificate", self.raft_server, self.raft_client, None))
+        if files.trusted is not None:
+            name = "certificate" if files.api_certificate is None else "api_certificate"
+            uses.append((name, self.api_server, self.api_client, split_address(self.config.me.api, "api")[0]))
+        for name, server, client, host in uses:
+            if server and client and (error := handshake_error(server, client, host)):
+                usages = "serverAuth" if host else "serverAuth and clientAuth"
+                return (
+                    f"tls.{name}: connections with {getattr(files, name)} fail ({error}). The certificate must allow "
+                    f"{usages}, and its file must include any intermediate CA that issued it"
+                )
+        return None
+
+    def _require_replaceable_by(self, new: "Tls") -> None:
+        # Open connections would hide a bad certificate until the nodes restart, and then cut off one after the other.
+        if (rejection := new.rejection()) is not None and self.rejection() is None:
+            raise ConfigError(rejection)
+        for setting, loaded in self.presented.items():
+            try:
+                require_replaceable(loaded, _files(self.config)[setting])
+            except Unusable as error:
+                raise ConfigError(f"{setting}: {error}") from error
 
     def reload(self) -> None:
         """Use the files' current contents for new connections. On `ConfigError`, nothing is changed.
@@ -273,6 +332,7 @@ class Tls:
         Reloading only adds trusted CAs. Removing a CA requires a restart.
         """
         current = Tls.load(self.config)
+        self._require_replaceable_by(current)
         files, ours = self.config.tls, self.config.participants
         if files is not None:
             for context in (self.raft_server, self.raft_client):
@@ -292,6 +352,7 @@ class Tls:
             if ours.certificate is not None and ours.key is not None:
                 _show(self.participants, ours.certificate, ours.key)
         self.expiry.update(current.expiry)
+        self.presented.update(current.presented)
         self.digests.update(current.digests)
         for setting, loaded in current.authorities.items():
             self.authorities[setting] |= loaded
@@ -300,9 +361,9 @@ class Tls:
         """The settings whose certificates or keys have changed since they were last loaded."""
         return changed(self.digests, _digests(self.config))
 
-    def client_authorities(self) -> list[str]:
-        """Short fingerprints of the unexpired CAs whose client certificates the API accepts."""
-        trusted, now = self.authorities.get("tls.client_ca", ()), datetime.now(UTC)
+    def fingerprints(self, setting: str) -> list[str]:
+        """Short fingerprints of the unexpired CAs that a setting such as `tls.ca` has loaded."""
+        trusted, now = self.authorities.get(setting, ()), datetime.now(UTC)
         return sorted(each.fingerprint(SHA256())[:4].hex() for each in trusted if each.not_valid_after_utc > now)
 
     def removed_authorities(self) -> list[str]:
@@ -341,12 +402,24 @@ def _authorities(config: NodeConfig) -> dict[str, frozenset[x509.Certificate]]:
     return {setting: frozenset(read_certificates(path, setting)) for setting, path in files if setting.endswith("ca")}
 
 
+def _presented(config: NodeConfig) -> dict[str, x509.Certificate]:
+    files = _files(config).items()
+    return {setting: read_certificates(path, setting)[0] for setting, path in files if not setting.endswith("ca")}
+
+
 def _expiry(config: NodeConfig) -> dict[str, float]:
     """When each file stops working: a chain with its first certificate to expire, and CAs with their last."""
     found = {}
     for setting, path in _files(config).items():
         ends = [each.not_valid_after_utc.timestamp() for each in read_certificates(path, setting)]
         found[setting] = max(ends) if setting.endswith("ca") else min(ends)
+    # A long-lived root in the same file must not hide the expiry of the intermediate on which the node depends.
+    authorities, presented = _authorities(config), _presented(config)
+    for setting, own in (("tls.ca", "tls.certificate"), ("tls.api_ca", "tls.api_certificate")):
+        leaf = [presented[own]] if own in presented else []
+        issuers = [each for each in authorities.get(setting, ()) if _has_issued(each, leaf)]
+        if issuers and not any(_has_issued(each, [each]) for each in issuers):
+            found[setting] = max(each.not_valid_after_utc.timestamp() for each in issuers)
     return found
 
 

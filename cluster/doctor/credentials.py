@@ -39,6 +39,7 @@ def judge(said: Sequence[Mapping[str, Any]], loaded: Loaded, participants: Itera
         yield from _unapplied(says, loaded.get(says["node"], {}))
         yield from _next_start(f"node {says['node']}", loaded.get(says["node"], {}))
     yield from _callers(said)
+    yield from _node_authorities(loaded)
     yield from _client_authorities(loaded)
     comparable = _with_same_secret(said, loaded)
     tokens = {node: ", ".join(sorted(set(each["tokens"]))) or "none" for node, each in comparable.items()}
@@ -140,6 +141,19 @@ def _next_start(where: str, loaded: Mapping[str, Any]) -> Iterable[Finding]:
             "files_missing",
             f"the node needs these files in order to restart, but they are missing or unreadable: {', '.join(missing)}",
             "restore the files, unless your deployment creates them before every start",
+        )
+
+
+def _node_authorities(loaded: Loaded) -> Iterable[Finding]:
+    trusted = {node: ", ".join(each["node_cas"]) or "none" for node, each in loaded.items()}
+    if len(set(trusted.values())) > 1:
+        yield finding(
+            "cluster",
+            Severity.WARNING,
+            "node_cas_differ",
+            "the nodes trust different CAs for each other's certificates, so they may be unable to reconnect. "
+            f"Fingerprints: {_listed(trusted)}",
+            "give all nodes the same tls.ca. Send SIGHUP to a node that gains a CA, and restart a node that loses one",
         )
 
 

@@ -30,6 +30,7 @@ def context_of(ca: File, certificate: File, key: File) -> ssl.SSLContext:
 
         said = why_refused(files[0]) or why_refused(*files[-2:]) or f"{', '.join(map(str, files))}: {error}"
         raise ssl.SSLError(said) from error
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA may be an intermediate
     return context
 
 
@@ -52,7 +53,9 @@ class ClientCertificate:
     def hint(self, *, was_accepted: bool) -> str:
         """A clause for the error about a closed connection. `was_accepted`: a node has responded to this client."""
         if self._expires is not None and self._expires <= datetime.now(UTC):
-            return f"; {self._validity(self._expires)}"
+            return (
+                f"; {self._validity(self._expires)}. A client reads that file only once, so restart it after a renewal"
+            )
         if was_accepted:
             return ""
         return f"; if the node has rejected the client certificate {self._path}, its log says why"

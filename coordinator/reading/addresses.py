@@ -161,7 +161,8 @@ def why_unanswered(error: BaseException) -> str:
         return "the server uses plain HTTP, so its URL must begin with http://"
     cause = getattr(error, "certificate_error", getattr(error, "os_error", error))
     if isinstance(cause, ssl.SSLCertVerificationError):
-        issuer = "; specify the file of the CA that issued it" if cause.verify_code in _UNKNOWN_ISSUER else ""
+        advice = "; specify the file of the CA that issued it, and check that the server sends any intermediate CA"
+        issuer = advice if cause.verify_code in _UNKNOWN_ISSUER else ""
         return f"its certificate was rejected: {cause.verify_message}{issuer}"
     number = cause.errno if isinstance(cause, OSError) and not isinstance(cause, ssl.SSLError) else None
     if number is not None and number in errorcode:

@@ -3,12 +3,14 @@
 import asyncio
 import logging
 import ssl
+from contextlib import suppress
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from ..reading.files import Unusable
 from ..reading.pem import why_refused
@@ -26,6 +28,9 @@ UNREADABLE: Final = (
     x509.UnsupportedGeneralNameType,
 )
 """The exceptions that a bad certificate causes. Certificates are parsed lazily, so any access can raise them."""
+
+_HANDSHAKE_ROUNDS: Final = 4
+"""More round trips than a handshake of TLS 1.2 or 1.3 takes."""
 
 _EXPIRES_SOON: Final = timedelta(days=30)
 """A certificate that expires within this time causes a warning at every start."""
@@ -94,4 +99,38 @@ def empty_context() -> ssl.SSLContext:
     # Connections are long-lived, so session resumption gains nothing. Without it, every client is verified afresh.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
     context.num_tickets = 0
+    # An intermediate CA may be trusted on its own. Its root would also admit the certificates of its siblings.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
+
+
+def handshake_error(server: ssl.SSLContext, client: ssl.SSLContext, host: str | None = None) -> str | None:
+    """Why a client with one context could not connect to a server with the other, or None. Opens no socket."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = (
+        client.wrap_bio(to_client, to_server, server_hostname=host),
+        server.wrap_bio(to_server, to_client, server_side=True),
+    )
+    try:
+        for end in ends * _HANDSHAKE_ROUNDS:
+            with suppress(ssl.SSLWantReadError):  # it is the other end's turn
+                end.do_handshake()
+    except ssl.SSLError as error:
+        return str(getattr(error, "verify_message", error))
+    return None
+
+
+def require_replaceable(loaded: x509.Certificate, path: Path) -> None:
+    """Raise `Unusable` if a context that presents `loaded` would keep doing so after it has loaded the file `path`.
+
+    OpenSSL keeps one certificate for each type of key, and prefers EC to other types, and other types to RSA.
+    """
+
+    def preference(certificate: x509.Certificate) -> int:
+        key = certificate.public_key()
+        return 2 if isinstance(key, ec.EllipticCurvePublicKey) else 0 if isinstance(key, rsa.RSAPublicKey) else 1
+
+    if preference(certificates_in(path)[0]) < preference(loaded):
+        raise Unusable(
+            f"{path} has a different type of key than the certificate in use; restart the process to load it"
+        )

@@ -122,7 +122,10 @@ class Participant(ServedManager):
         except SettingsError as error:
             _log.error("reload failed, keeping the current certificate: %s", error)
         else:
-            _log.info("the certificate and key were reloaded; changing a token or removing a CA requires a restart")
+            _log.info(
+                "the certificate and key were reloaded; changing a token, changing the nodes' CA or removing a client "
+                "CA requires a restart"
+            )
 
     async def stop(self) -> None:
         """Finishes the running batches, answers the remaining requests, and closes the manager."""

@@ -4,12 +4,19 @@ import asyncio
 import ssl
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from cryptography import x509
 
 from outlast.coordinator.reading.files import Unusable, refuse_readable_by_all
 from outlast.coordinator.reading.pem import why_refused
-from outlast.coordinator.serving.tls import URN, certificates_in, empty_context, warn_of_end
+from outlast.coordinator.serving.tls import URN, certificates_in, empty_context, require_replaceable, warn_of_end
 
 from ..settings import ServerSettings, SettingsError
+
+_presented: Final = WeakKeyDictionary[ssl.SSLContext, x509.Certificate]()
+"""The certificate that each context has loaded last, which the context itself cannot report."""
 
 
 def server_context(settings: ServerSettings, *, now: datetime | None = None) -> ssl.SSLContext | None:
@@ -31,6 +38,7 @@ def coordinator_context(settings: ServerSettings) -> ssl.SSLContext | bool:
         return True
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA may be an intermediate
     _trust(context, settings.coordinator_ca, "coordinator_ca")
     return context
 
@@ -74,6 +82,12 @@ def reload(context: ssl.SSLContext, settings: ServerSettings) -> None:
 
 def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     try:
+        leaf = certificates_in(certificate)[0]
+        if context in _presented:
+            require_replaceable(_presented[context], certificate)
+    except Unusable as error:
+        raise SettingsError(f"certificate: {error}") from error
+    try:
         refuse_readable_by_all(key)
         key.read_bytes()
     except Unusable as error:
@@ -88,6 +102,7 @@ def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
             f"{key} does not match {certificate}, or is not an unencrypted key ({error})"
         )
         raise SettingsError(f"key: {said}") from error
+    _presented[context] = leaf
 
 
 def _trust(context: ssl.SSLContext, ca: Path, what: str) -> None:
@@ -100,14 +115,14 @@ def _trust(context: ssl.SSLContext, ca: Path, what: str) -> None:
 def _check(path: Path, what: str, now: datetime) -> None:
     """Raises `SettingsError` unless `path` holds a certificate that is valid now. Warns if it expires soon."""
     try:
-        certificate, *_ = certificates_in(path)
+        chain = certificates_in(path)
     except Unusable as error:
         raise SettingsError(f"{what}: {error}") from error
-    begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    begins, ends = chain[0].not_valid_before_utc, chain[0].not_valid_after_utc
     if ends <= now:
         raise SettingsError(f"{what}: {path} expired on {ends:%Y-%m-%d %H:%M} UTC; replace it with a new certificate")
     if now < begins:
         raise SettingsError(
             f"{what}: {path} is not valid until {begins:%Y-%m-%d %H:%M} UTC; check this machine's clock"
         )
-    warn_of_end(certificate, path, what, now)
+    warn_of_end(min(chain, key=lambda each: each.not_valid_after_utc), path, what, now)

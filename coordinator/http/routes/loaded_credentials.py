@@ -19,7 +19,11 @@ class LoadedCredentials(RouteGroup):
         return [Route("GET", "/v1/credentials", self._show)]
 
     async def _show(self, _request: Request) -> HttpResponse:
-        loaded = {**self._credentials.fingerprints(), "client_cas": self._tls.client_authorities()}
+        loaded = {
+            **self._credentials.fingerprints(),
+            "client_cas": self._tls.fingerprints("tls.client_ca"),
+            "node_cas": self._tls.fingerprints("tls.ca"),
+        }
         return answer(loaded | await asyncio.to_thread(self._compare_with_files))
 
     def _compare_with_files(self) -> dict[str, object]:

@@ -26,7 +26,7 @@ from tests.support.world import UNHURRIED
 NEW = "another-token-of-sixteen"
 SECRET = "0123456789abcdef"
 CODES = {"tokens_differ", "participant_tokens_differ", "callers_differ", "reload_needed", "restart_needed"}
-CODES |= {"config_invalid", "files_missing", "client_cas_differ"}
+CODES |= {"config_invalid", "files_missing", "client_cas_differ", "node_cas_differ"}
 
 
 def write(path, *lines):
@@ -163,10 +163,13 @@ async def test_a_rejected_file_is_reported_once(site):
     assert await site.found() == [("node n2", "reload_failed")]
 
 
-async def test_a_removed_ca_needs_a_restart(site, caplog):
+async def test_an_added_ca_must_reach_every_node_and_a_removed_ca_needs_a_restart(site, caplog):
     file, old, other = site.folder / "n2" / "ca.pem", site.pki.ca.read_text(), Pki(site.folder / "other").ca.read_text()
     write(file, old, other)
     site.sighup("n2")
+    assert await site.found() == [("cluster", "node_cas_differ")]
+    write(site.folder / "n1" / "ca.pem", old, other)
+    site.sighup("n1")
     assert await site.found() == []
     write(file, old)
     assert await site.found() == [("node n2", "restart_needed")]

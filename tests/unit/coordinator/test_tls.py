@@ -574,7 +574,10 @@ async def test_a_certificate_error_is_reported_briefly(pki: Pki, what: str) -> N
             await client.cluster()
     why = "certificate has expired"
     if what == "an issuer":
-        why = "unable to get local issuer certificate; specify the file of the CA that issued it"
+        why = (
+            "unable to get local issuer certificate; specify the file of the CA that issued it, "
+            "and check that the server sends any intermediate CA"
+        )
     assert str(caught.value) == f"GET /v1/cluster: {url}: its certificate was rejected: {why}; nothing was done"
 
 

@@ -1,0 +1,121 @@
+"""Certificates as a company's CA issues them: through intermediates, with RSA keys, and from web server templates."""
+
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from outlast.coordinator.client.tls import context_of
+from outlast.coordinator.config import ConfigError, TlsFiles
+from outlast.coordinator.serving.tls import handshake_error
+from outlast.coordinator.tls import Tls
+from outlast.participants.server import tls as participant_tls
+from outlast.participants.settings import ServerSettings, SettingsError
+from tests.support.certificates import TOKEN
+from tests.support.nodes import configs
+
+HOST = "127.0.0.1"
+
+
+class Issued:
+    """A certificate and its key. It belongs to a CA, unless its name is n1."""
+
+    def __init__(self, name, issuer=None, *, days=100, has_rsa_key=False, server_only=False):
+        self.key = rsa.generate_private_key(65537, 2048) if has_rsa_key else ec.generate_private_key(ec.SECP256R1())
+        self.name, issuer, now = x509.Name.from_rfc4514_string(f"CN={name}"), issuer or self, datetime.now(UTC)
+        is_ca = name != "n1"
+        extensions = [
+            x509.KeyUsage(True, False, False, False, False, is_ca, False, False, False),
+            x509.SubjectKeyIdentifier.from_public_key(self.key.public_key()),
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.key.public_key()),
+            x509.SubjectAlternativeName([x509.DNSName(name), x509.IPAddress(ip_address(HOST))]),
+        ]
+        if server_only:
+            extensions.append(x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH]))
+        builder = (
+            x509.CertificateBuilder()
+            .issuer_name(issuer.name)
+            .subject_name(self.name)
+            .public_key(self.key.public_key())
+            .serial_number(x509.random_serial_number())
+            .not_valid_before(now - timedelta(days=10))
+            .not_valid_after(now + timedelta(days=days))
+            .add_extension(x509.BasicConstraints(is_ca, None), critical=True)
+        )
+        for extension in extensions:
+            builder = builder.add_extension(extension, critical=False)
+        self.certificate = builder.sign(issuer.key, SHA256())
+
+
+ROOT = Issued("root", days=3000)
+TEAM, SIBLING, EXPIRED = Issued("team", ROOT, days=50), Issued("sibling", ROOT), Issued("expired", ROOT, days=-1)
+
+
+def install(folder, chain, trusted=(ROOT,), nodes=("n1", "n2", "n3")):
+    """Writes the files of n1, and returns its configuration."""
+    files = TlsFiles(ca=folder / "ca.pem", certificate=folder / "n1.pem", key=folder / "n1.key")
+    for path, content in ((files.ca, trusted), (files.certificate, chain)):
+        path.write_bytes(b"".join(each.certificate.public_bytes(Encoding.PEM) for each in content))
+    files.key.touch(0o600)
+    files.key.write_bytes(chain[0].key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    return replace(configs(nodes)[0], tls=files, token=TOKEN)
+
+
+@pytest.mark.parametrize(
+    ("chain", "problem"),
+    [
+        ([Issued("n1", TEAM, server_only=True), TEAM], "certificate purpose"),
+        ([Issued("n1", SIBLING), TEAM], "unable to get local issuer"),
+        ([Issued("n1", EXPIRED), EXPIRED], "certificate has expired"),
+    ],
+)
+def test_a_reload_keeps_the_working_certificate_if_peers_would_reject_the_new_one(tmp_path, caplog, chain, problem):
+    tls = Tls.load(install(tmp_path, [Issued("n1", TEAM), TEAM]))
+    assert not caplog.text
+    Tls.load(install(tmp_path, chain))
+    assert problem in caplog.text
+    with pytest.raises(ConfigError, match=problem):
+        tls.reload()
+    assert tls.rejection() is None
+
+
+def test_a_single_node_needs_no_client_usage(tmp_path):
+    assert Tls.load(install(tmp_path, [Issued("n1", ROOT, server_only=True)], nodes=("n1",))).rejection() is None
+
+
+def test_a_reload_is_refused_if_openssl_would_keep_the_old_type_of_key(tmp_path):
+    with_rsa = Issued("n1", ROOT, has_rsa_key=True)
+    config = install(tmp_path, [with_rsa])
+    settings = ServerSettings(certificate=config.tls.certificate, key=config.tls.key)
+    node, participant = Tls.load(config), participant_tls.server_context(settings)
+
+    install(tmp_path, [Issued("n1", TEAM), TEAM], [TEAM])
+    node.reload()
+    participant_tls.reload(participant, settings)
+    for server in (node.api_server, participant):
+        assert handshake_error(server, context_of(config.tls.ca, None, None), HOST) is None
+
+    install(tmp_path, [with_rsa])
+    with pytest.raises(ConfigError, match="different type of key"):
+        node.reload()
+    with pytest.raises(SettingsError, match="different type of key"):
+        participant_tls.reload(participant, settings)
+
+
+def test_an_intermediate_can_be_trusted_without_its_siblings(tmp_path):
+    ours = Tls.load(install(tmp_path, [Issued("n1", TEAM), TEAM], [TEAM]))
+    assert ours.rejection() is None
+    participant = participant_tls.coordinator_context(ServerSettings(coordinator_ca=tmp_path / "ca.pem"))
+    assert handshake_error(ours.api_server, participant, HOST) is None
+    theirs = Tls.load(install(tmp_path, [Issued("n1", SIBLING), SIBLING]))
+    assert handshake_error(ours.raft_server, theirs.raft_client) is not None
+
+
+def test_a_root_does_not_hide_the_expiry_of_an_intermediate(tmp_path):
+    tls = Tls.load(install(tmp_path, [Issued("n1", TEAM)], [ROOT, TEAM]))
+    assert tls.expiry["tls.ca"] == TEAM.certificate.not_valid_after_utc.timestamp()
