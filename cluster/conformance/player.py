@@ -32,6 +32,8 @@ _SILENT_ATTEMPTS: Final = 3
 """How many attempts without any response fit into the timeout."""
 _FIRST_CONTACT_S: Final = 3.0
 _LONGEST_PAUSE_S: Final = 0.5
+_ROUNDING: Final = Decimal("0.001")
+"""The largest difference in the data that counts as a rounding error, as a fraction of the payload's effect."""
 
 
 @dataclass(slots=True, eq=False)
@@ -154,7 +156,8 @@ class Player:
             answer = wire.answer_from_wire(message, response.status, response.body)
             if type(answer) is not m.Pending:
                 return answer
-            if kind == "retry" and response.status == 200:  # a node would retry, but the participant has refused
+            if kind == "retry" and response.status == 200 and not response.body.get("retryable"):
+                # A node would retry, but the participant means its refusal to be final.
                 return m.Refused(answer.gid, answer.branch, answer.reason or "")
             # Without a reason, the work is still running. With one, an attempt has failed.
             if call == "do" and (
@@ -295,7 +298,11 @@ class Player:
 
     async def expect_change(self, rule: Rule, before: Decimal, wanted: Decimal) -> None:
         """A change of the data by any amount other than `wanted` breaks `rule`."""
-        if (change := await self.look() - before) != wanted:
+        change = await self.look() - before
+        # Fractions may come from floating-point data, where the same work does not always make exactly the same change.
+        is_exact = all(number == number.to_integral_value() for number in (before, change, wanted))
+        smallest_unit = min((abs(unit) for unit in self.units.values() if unit), default=Decimal(0))
+        if abs(change - wanted) > (0 if is_exact else _ROUNDING * smallest_unit):
             self.transcript.append(f"--look has changed by {change:f}")
             raise Broken(rule, f"--look changes by {wanted:f}" if wanted else "--look does not change")
 

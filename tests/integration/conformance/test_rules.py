@@ -1,6 +1,7 @@
 """The check names exactly the rule that a participant breaks, and the manual states the same rules."""
 
 import re
+from decimal import Decimal
 
 import pytest
 
@@ -102,6 +103,28 @@ async def test_a_gid_in_a_floating_point_number_is_caught_at_the_epochs_of_a_res
 async def test_the_report_names_the_compression():
     report = await checked(Faulty("always compresses"))
     assert "-> 200 with Content-Encoding 'gzip', which nodes do not accept" in "\n".join(report.lines())
+
+
+async def test_a_retry_step_may_fail_with_a_retryable_refusal():
+    async def refuse(call, message):
+        if message.get("kind") == "retry" and message["payload"]["quantity"] > 1:
+            return 200, {"state": "refused", "reason": "no", "retryable": True}
+        return None
+
+    participant = Faulty(without=("prepare",))
+    participant.on_message = refuse
+    report = await checked(participant)
+    assert report.findings == []
+    assert Rule.RETRY_STEPS in report.passed
+
+
+@pytest.mark.parametrize(("fault", "broken"), [(None, []), ("does not refund", [Rule.COMPENSATION])])
+async def test_rounding_errors_are_ignored_but_small_effects_are_not(fault, broken):
+    async def look():
+        return Decimal(participant.stock * 1e-7)
+
+    report = await checked(participant := Faulty(fault, without=("prepare",)), look=look)
+    assert (list(report.broken), report.error) == (broken, None)
 
 
 def test_every_rule_has_a_fault():
