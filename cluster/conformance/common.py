@@ -77,6 +77,10 @@ async def two_clusters(player: Player, protocol: Protocol) -> None:
     await player.send(protocol.rollback, player.branch())
     await player.start(rule, protocol, ended, epoch=epoch)
     await player.send(protocol.rollback, ended, epoch=epoch)
+    # A participant that does not record the rollback at all breaks another rule, which a later case reports.
+    is_recorded = (await player.send(protocol.work, ended, epoch=epoch)).word == "refused"
+    if not is_recorded:
+        await player.send(protocol.rollback, ended, epoch=epoch)
     if protocol is TWO_PHASE:
         await player.send("abort", player.branch(), floor=floor)
     else:
@@ -84,6 +88,8 @@ async def two_clusters(player: Player, protocol: Protocol) -> None:
         with suppress(Unsupported):
             await player.open_sagas(floor)
         await player.start(rule, protocol, kept, epoch=epoch)
+    if is_recorded:
+        await player.expect(rule, "refused", protocol.work, ended, epoch=epoch)
     await player.start(rule, protocol, later, epoch=epoch)
 
 

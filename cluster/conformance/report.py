@@ -12,6 +12,11 @@ NEVER_CHECKED: Final = (
     "`find_done` must handle), and races that did not occur in this run"
 )
 
+_RESET_ADVICE: Final = (
+    "the check may have overwritten the epoch, the floor and the open sagas of other clusters, or caused their records "
+    "to be deleted. After you fix the participant, reset those stored values, or recreate its test data"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class Finding:
@@ -28,6 +33,7 @@ class Report:
     """The result of a check.
 
     cluster: the name of the cluster that the check played.
+    sees_data: the check could observe the effects on the data, with `--look`.
     passed: the rules for which at least one case has passed.
     unchecked: for each reason that kept cases from being played, the rules that those cases test.
     left_prepared: gids that the participant did not confirm as aborted.
@@ -36,6 +42,7 @@ class Report:
 
     url: str
     cluster: str
+    sees_data: bool
     cases: int = 0
     findings: list[Finding] = field(default_factory=list)
     passed: set[Rule] = field(default_factory=set)
@@ -61,6 +68,7 @@ class Report:
                     "rule": rule.number,
                     "title": rule.title,
                     "manual": f"{PAGE}.md#{rule.section.lower().replace(' ', '-')}",
+                    "cleanup": _RESET_ADVICE if rule is Rule.CLUSTERS else None,
                     "cases": [
                         {"case": each.case, "messages": list(each.messages), "expected": each.expected}
                         for each in findings
@@ -84,6 +92,8 @@ class Report:
             yield from (f"    {line.replace(self.cluster, 'check')}" for line in shortest.messages)
             yield f"  expected: {shortest.expected}"
             yield from (f"  also in:  {other.case}" for other in others)
+            if rule is Rule.CLUSTERS:
+                yield f"  cleanup:  {_RESET_ADVICE}"
             yield f'  manual:   outlast help {PAGE}, "{rule.section}"'
             yield ""
         if not self.cases:
@@ -99,7 +109,8 @@ class Report:
         partly = covered & {rule for rules in self.unchecked.values() for rule in rules}
         in_part = f", {len(partly)} of them only in part" if partly else ""
         yield f"Ran {self.cases} cases, which cover {len(covered)} of {len(Rule)} rules{in_part}."
-        yield verdict + unfinished
+        unseen = "" if self.sees_data else " Effects on the data were not checked: pass --look."
+        yield verdict + unseen + unfinished
 
 
 def _numbers(rules: set[Rule]) -> list[int]:

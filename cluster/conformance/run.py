@@ -67,7 +67,7 @@ class _Run:
 
     def __init__(self, player: Player, progress: Progress | None) -> None:
         self.player, self._progress = player, progress
-        self.report = Report(player.target.url, player.cluster)
+        self.report = Report(player.target.url, player.cluster, sees_data=player.target.look is not None)
         self.has_begun = False
         self._broken_orders: list[tuple[str, ...]] = []
         self._failed: dict[Protocol, set[Rule]] = {TWO_PHASE: set(), SAGAS: set()}

@@ -199,9 +199,10 @@ class Faulty:
         cluster.epoch = max(cluster.epoch, message["epoch"])
         if "floor" in message:
             cluster.floor = max(cluster.floor, parse(message["floor"])[1])
-            for key, state in list(cluster.branches.items()):
-                if key[0] < cluster.floor and state != "prepared":
-                    del cluster.branches[key]
+            for each in self.clusters.values() if self.fault == "deletes branches of all clusters" else [cluster]:
+                for key, state in list(each.branches.items()):
+                    if key[0] < cluster.floor and state != "prepared":
+                        del each.branches[key]
             if self.fault == "deletes steps below the floor":
                 cluster.steps = {key: step for key, step in cluster.steps.items() if key[0] >= cluster.floor}
 
@@ -322,5 +323,6 @@ class Faulty:
             }
             told.saga_floor = max(floor, cluster.saga_floor)
         cluster.saga_floor, cluster.open = told.saga_floor, told.open
-        cluster.steps = {key: step for key, step in cluster.steps.items() if not cluster.has_ended(key[0])}
+        for each in self.clusters.values() if self.fault == "deletes steps of all clusters" else [cluster]:
+            each.steps = {key: step for key, step in each.steps.items() if not cluster.has_ended(key[0])}
         return 200, {"state": "known"}

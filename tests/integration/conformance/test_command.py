@@ -44,7 +44,7 @@ def test_a_confirmed_run_shows_progress_and_what_was_not_checked(arguments, caps
     assert "does real work" in err
     assert "sagas: overlapping messages" in err
     assert "such as a double refund: give a command that shows them with --look" in out
-    assert out.endswith("No rule was broken.\n")
+    assert out.endswith("No rule was broken. Effects on the data were not checked: pass --look.\n")
 
 
 def test_a_broken_rule_gives_status_1_and_is_in_the_json(arguments, capsys):

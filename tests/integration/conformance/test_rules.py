@@ -35,6 +35,8 @@ FAULTS = {
     "fences halts": Rule.STALE_DECISIONS,
     **{f"rejects epoch 0 in {call}": Rule.STALE_DECISIONS for call in ("commit", "abort", "undo", "halt")},
     "splits gids from the left": Rule.CLUSTERS,
+    "deletes branches of all clusters": Rule.CLUSTERS,
+    "deletes steps of all clusters": Rule.CLUSTERS,
     "hides lost records": Rule.LOST_RECORDS,
     "accepts any token": Rule.TOKEN,
     "does not release": Rule.DECISIONS,

@@ -72,6 +72,9 @@ async def test_the_check_stops_at_a_participant_that_mixes_up_clusters_unless_to
         continued = await check(participant.target(keep_going=True))
     assert list(stopped.broken) == list(continued.broken) == [Rule.CLUSTERS]
     assert continued.passed == set(Rule) - {Rule.CLUSTERS}
+    advice = stopped.as_json()["broken"][0]["cleanup"]
+    assert "reset those stored values" in advice
+    assert f"  cleanup:  {advice}" in stopped.lines()
 
 
 async def constant():
