@@ -5,13 +5,16 @@ import time
 from typing import Final
 
 from outlast.coordinator.protocol.messages import Gid
+from outlast.coordinator.wire import IN_DOUBT_HEADER
 
 from .model import TWO_PHASE
 from .player import Branch, Player
 from .rules import Broken, Rule, Skipped, Unsupported
-from .stand_in_node import StandInNode
+from .stand_in_node import NO_RESPONSE, StandInNode
 
 _POLL_S: Final = 0.05
+_FAILURES: Final = (503, 410, 404, NO_RESPONSE, NO_RESPONSE)
+"""The ways in which an outcome query fails. Many HTTP clients hide the first closed connection by retrying."""
 
 
 def _require_prepared(player: Player) -> None:
@@ -88,31 +91,37 @@ async def in_doubt(player: Player, node: StandInNode | None, outcome: str) -> No
     branch, before = player.branch(), await player.look()
     gid = str(branch.gid)
     await player.start(Rule.INQUIRY, TWO_PHASE, branch, coordinators=(node.untrusted_url,))
-    for status in (503, 410) if outcome == "committed" else ():
-        node.respond(gid, status)
-        # A second query shows that the participant has processed the first response.
-        has_ended = await _wait(player, node, branch, queries=2)
-        if node.queries:
-            player.transcript.append(f"the participant asks for the outcome -> {status}")
-        if has_ended:
+    if outcome == "committed":
+        node.respond(gid, failures=_FAILURES)
+        # One more query shows that the participant has processed the last failure.
+        if await wait_for_queries(player, node, branch, queries=len(_FAILURES) + 1):
             player.transcript.append("GET /branches -> does not list the branch")
             raise Broken(Rule.PATIENCE, "the branch stays prepared until a configured node reports its outcome")
-    node.respond(gid, 200, outcome)
-    await _wait(player, node, branch, queries=None)
+    node.respond(gid, outcome=outcome)
+    await wait_for_queries(player, node, branch, queries=None)
     player.transcript.append(f"the participant asks for the outcome -> {outcome}")
     await player.expect(Rule.INQUIRY, outcome, "commit" if outcome == "committed" else "abort", branch)
     await player.expect_change(Rule.INQUIRY, before, (outcome == "committed") * player.units[TWO_PHASE])
+    if node.saw_no_header:
+        raise Broken(Rule.INQUIRY, f"the participant's queries have the header {IN_DOUBT_HEADER}: true")
 
 
-async def _wait(player: Player, node: StandInNode, branch: Branch, *, queries: int | None) -> bool:
+async def wait_for_queries(player: Player, node: StandInNode, branch: Branch, *, queries: int | None) -> bool:
     """Wait for the branch to end, or for this many queries about it. Returns whether the branch has ended."""
-    within_s = player.target.ask_within_s
+    within_s, seen = player.target.ask_within_s, 0
     deadline_s = time.monotonic() + within_s
-    while await _is_listed(player, branch):
-        if queries is not None and node.queries >= queries:
-            return False
+    while True:
+        # Count before listing, so that the list shows the participant's reaction to the earlier responses.
+        has_asked = queries is not None and len(node.responses) >= queries
+        is_listed = await _is_listed(player, branch)
+        for status in node.responses[seen : queries or 0]:
+            shown = "the connection is closed" if status == NO_RESPONSE else status
+            player.transcript.append(f"the participant asks for the outcome -> {shown}")
+            seen, deadline_s = seen + 1, time.monotonic() + within_s  # the time limit applies to each query
+        if has_asked or not is_listed:
+            return not is_listed
         if time.monotonic() >= deadline_s:
-            player.transcript.append(f"{within_s:g} s pass, with {node.queries} valid queries about the branch")
+            player.transcript.append(f"{within_s:g} s pass, with {len(node.responses)} valid queries about the branch")
             if node.saw_wrong_token:
                 raise Broken(Rule.INQUIRY, "the participant's queries carry the token of --token-file")
             raise Broken(
@@ -121,4 +130,3 @@ async def _wait(player: Player, node: StandInNode, branch: Branch, *, queries: i
                 "and applies that outcome",
             )
         await asyncio.sleep(_POLL_S)
-    return True

@@ -108,6 +108,8 @@ class Faulty:
 
     async def _ask(self):
         headers = {} if self.fault == "asks without its token" else {"Authorization": f"Bearer {NODE_TOKEN}"}
+        if self.fault != "asks without the in-doubt header":
+            headers["Outlast-In-Doubt"] = "true"
         async with aiohttp.ClientSession(headers=headers) as session:
             while self.fault != "never asks":
                 await asyncio.sleep(0.01)
@@ -115,13 +117,16 @@ class Faulty:
                     node = f"http://{HOST}:{self.node_port}"
                     if self.fault == "trusts the coordinators of a message":
                         node = next(iter(message["coordinators"]), node)
-                    with suppress(aiohttp.ClientError):  # the check may not be listening
-                        async with session.get(f"{node}/v1/outcomes/{message['gid']}") as response:
-                            outcome = (await response.json()).get("outcome")
-                        if response.status == 410 and self.fault == "aborts after a 410":
-                            outcome = "aborted"
-                        if outcome:
-                            await self._handle("commit" if outcome == "committed" else "abort", message)
+                    if outcome := await self._outcome(session, f"{node}/v1/outcomes/{message['gid']}"):
+                        await self._handle("commit" if outcome == "committed" else "abort", message)
+
+    async def _outcome(self, session, url):
+        try:
+            async with session.get(url) as response:
+                outcome = (await response.json()).get("outcome")
+        except aiohttp.ClientError:
+            return "aborted" if self.fault == "aborts when the node is down" else None
+        return "aborted" if self.fault == f"aborts after a {response.status}" else outcome
 
     @web.middleware
     async def _compress(self, request, handler):

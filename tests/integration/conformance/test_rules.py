@@ -47,6 +47,8 @@ FAULTS = {
     "aborts at the deadline": Rule.PATIENCE,
     "aborts after a 410": Rule.PATIENCE,
     "trusts the coordinators of a message": Rule.PATIENCE,
+    "aborts after a 404": Rule.PATIENCE,
+    "aborts when the node is down": Rule.PATIENCE,
     "never asks": Rule.INQUIRY,
     "asks without its token": Rule.INQUIRY,
     "compares sequences as text": Rule.FLOOR,
@@ -127,6 +129,12 @@ async def test_rounding_errors_are_ignored_but_small_effects_are_not(fault, brok
 
     report = await checked(participant := Faulty(fault, without=("prepare",)), look=look)
     assert (list(report.broken), report.error) == (broken, None)
+
+
+async def test_outcome_queries_need_the_in_doubt_header():
+    report = await checked(Faulty("asks without the in-doubt header", without=("do",)))
+    assert list(report.broken) == [Rule.INQUIRY]
+    assert "Outlast-In-Doubt: true" in report.findings[0].expected
 
 
 def test_every_rule_has_a_fault():

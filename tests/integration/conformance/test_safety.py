@@ -46,12 +46,12 @@ async def test_an_interruption_during_the_restart_waits_for_the_participant():
 
 
 async def test_branches_of_a_killed_check_are_aborted_and_those_of_real_clusters_are_not():
-    async with Faulty().serving() as participant:
+    async with Faulty("aborts after a 404").serving() as participant:
         for gid in ("check-0123abcd-4-7", "checkout-1-1"):
             message = {"gid": gid, "branch": "outlast-check", "epoch": 4, "payload": {"quantity": 1}, "deadline_ms": 1}
             await participant._handle("prepare", message)
         report = await check(participant.target())
-    assert report.findings == []
+    assert list(report.broken) == [Rule.PATIENCE]
     assert [message["gid"] for message, _ in participant.prepared.values()] == ["checkout-1-1"]
 
 
