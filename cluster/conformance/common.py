@@ -13,7 +13,7 @@ from outlast.coordinator.protocol.messages import Gid, Pending, Prepared, Refuse
 
 from ..http_client import Caller, Unreachable
 from .model import SAGAS, TWO_PHASE, Protocol
-from .player import BRANCH, Player
+from .player import BRANCH, Branch, Player, Response
 from .rules import Broken, CannotCheck, Rule, Skipped, Unsupported
 
 LARGEST_BYTES: Final = {"prepare": 200_000, "do": 200_000, "undo": 400_000, "open_sagas": 7_000_000}
@@ -121,6 +121,8 @@ async def refusal(player: Player, protocol: Protocol) -> None:
         raise Skipped(f"the refusal of --refused is only temporary ({response.answer.reason})")
     if response.word != "refused":
         raise CannotCheck(f"the participant responds to the payload of --refused with {response.word}")
+    # A node sends no rollback after a refusal, so the work must be gone already.
+    await player.expect_change(Rule.REFUSALS, before, 0 * before)
     await player.expect(Rule.REFUSALS, "refused", protocol.work, branch)
     await player.roll_back(Rule.REFUSALS, protocol, branch)
     await player.expect_change(Rule.REFUSALS, before, 0 * before)
@@ -132,20 +134,34 @@ async def lock_conflict(player: Player, protocol: Protocol) -> None:
     This is the only failure in the participant's database that the check can provoke. Many participants handle it in
     other code than the refusal of `--refused`.
     """
-    rule, target = Rule.REFUSALS, player.target
-    holder, branch = player.branch(), player.branch()
+    rule, holder, branch = Rule.REFUSALS, player.branch(), player.branch()
+    response, is_held = await contend(player, rule, protocol, holder, branch)
+    if is_held:
+        player.prepares_two |= response.word == "prepared"
+        await player.roll_back(rule, TWO_PHASE, holder)
+    if response.word == "refused":
+        await player.expect(rule, "refused", protocol.work, branch)
+
+
+async def contend(
+    player: Player, rule: Rule, protocol: Protocol, holder: Branch, branch: Branch
+) -> tuple[Response, bool]:
+    """Prepare `holder`, and then send the work of `branch`. If that work waits for locks, abort `holder`.
+
+    Returns the response to the work, and whether `holder` is still prepared.
+    """
+    target = player.target
     await player.start(rule, TWO_PHASE, holder)
     working = asyncio.create_task(player.send(protocol.work, branch))
     try:
         # Work that is still waiting must have most of its timeout left when the locks are released.
-        await asyncio.wait({working}, timeout=min(target.conflict_s, target.timeout_s / 4))
-        await player.roll_back(rule, TWO_PHASE, holder)
-        response = await working
+        _, waiting = await asyncio.wait({working}, timeout=min(target.conflict_s, target.timeout_s / 4))
+        if waiting:
+            await player.roll_back(rule, TWO_PHASE, holder)
+        return await working, not waiting
     finally:
         working.cancel()
         await asyncio.gather(working, return_exceptions=True)  # only the first failure is reported
-    if response.word == "refused":
-        await player.expect(rule, "refused", protocol.work, branch)
 
 
 async def lost_response(player: Player, protocol: Protocol) -> None:

@@ -64,6 +64,7 @@ class Player:
     accepted: for each supported protocol, the participant's response to work that succeeds.
     units: for each protocol, how much one piece of work changes the number that `Target.look` returns.
     reserves: the participant's votes have `"reserved": true`.
+    prepares_two: the participant has prepared a branch while another was prepared.
     transcript: the messages of the current case, with their responses.
     last: the most recent response.
     """
@@ -75,6 +76,7 @@ class Player:
         self.accepted: dict[Protocol, str] = {}
         self.units: dict[Protocol, Decimal] = {}
         self.reserves = False
+        self.prepares_two = False
         self.transcript: list[str] = []
         self.last: Response | None = None
         self._sequence = 0

@@ -204,6 +204,8 @@ def _cases(player: Player, protocol: Protocol, node: StandInNode | None) -> Iter
     yield case("epochs", title, Rule.STALE_DECISIONS, shared(common.stale_decisions))
     yield case("tokens", f"{protocol.name} without the token", Rule.TOKEN, shared(common.missing_token))
     if protocol is TWO_PHASE:
+        play_two = partial(two_phase.two_prepared, player)
+        yield case("records", "two branches that are prepared at once", Rule.DECISIONS, play_two, Rule.KEYS)
         yield case("the floor", "prepares around the floor", Rule.FLOOR, partial(two_phase.floor, player))
         play_below = partial(two_phase.below_floor, player)
         yield case("the floor", "decisions below the floor", Rule.BELOW_FLOOR, play_below, Rule.FLOOR)

@@ -7,8 +7,9 @@ from typing import Final
 from outlast.coordinator.protocol.messages import Gid
 from outlast.coordinator.wire import IN_DOUBT_HEADER
 
+from .common import contend
 from .model import TWO_PHASE
-from .player import Branch, Player
+from .player import BRANCH, Branch, Player
 from .rules import Broken, Rule, Skipped, Unsupported
 from .stand_in_node import NO_RESPONSE, StandInNode
 
@@ -39,6 +40,22 @@ async def listing(player: Player) -> None:
         player.transcript.append(f"GET /branches -> {'lists' if is_listed else 'does not list'} the branch")
         if is_listed != (call == "prepare"):
             raise Broken(Rule.LISTING, "the branch is listed as prepared exactly while it is prepared")
+
+
+async def two_prepared(player: Player) -> None:
+    """A decision affects only its own branch, although a branch of the same or another transaction is prepared too."""
+    if not player.prepares_two:
+        return  # the participant's locks keep the branches apart
+    for rule, commits in ((Rule.DECISIONS, True), (Rule.DECISIONS, False), (Rule.KEYS, False)):
+        player.transcript.clear()
+        first, before = player.branch(), await player.look()
+        second = player.branch(first.gid, f"{BRANCH}-2") if rule is Rule.KEYS else player.branch()
+        response, _ = await contend(player, rule, TWO_PHASE, first, second)
+        await player.roll_back(rule, TWO_PHASE, first)
+        if is_committed := commits and response.word == "prepared":
+            await player.expect(rule, "committed", "commit", second)
+        await player.finish_case()
+        await player.expect_change(rule, before, is_committed * player.units[TWO_PHASE])
 
 
 async def floor(player: Player) -> None:

@@ -55,6 +55,7 @@ class Faulty:
         self._on_conflict = on_conflict
         self.clusters = defaultdict(Cluster)
         self.prepared = {}
+        self._stock_before, self._holds = {}, set()
         self.messages = []
         self.on_message = None
         self._locks = defaultdict(asyncio.Lock)
@@ -216,6 +217,20 @@ class Faulty:
             return (key[0][0], str(key[0][1])) < (cluster.floor[0], str(cluster.floor[1]))
         return key[0] < cluster.floor
 
+    def _hold(self, message):
+        is_by_gid = self.fault == "keys holds by gid"
+        return message["gid"], None if is_by_gid else message["branch"]
+
+    def _take(self, message):
+        self._holds.add(self._hold(message))
+        self._stock_before[self._hold(message)] = self.stock
+        self.stock -= 1
+
+    def _put_back(self, message):
+        if (hold := self._hold(message)) in self._holds:
+            self._holds.remove(hold)
+            self.stock = self._stock_before[hold] if self.fault == "restores a snapshot" else self.stock + 1
+
     def _prepare(self, cluster, key, record, message):
         if record == "prepared" and self.fault == "reserves twice":
             self.stock -= 1
@@ -227,12 +242,14 @@ class Faulty:
             if self._is_below_floor(cluster, key):
                 return refused("vote")
             if message["payload"]["quantity"] > self.stock:
+                if self.fault == "keeps part of a refused prepare":
+                    self._take(message)
                 if self.fault != "forgets refusals":
                     cluster.branches[key] = "aborted"
                 return refused("vote")
             if self._vote == "read_only":
                 return 200, {"vote": "read_only"}
-            self.stock -= 1
+            self._take(message)
             cluster.branches[key] = "prepared"
             self.prepared[id(cluster), key] = message, time.monotonic() + message["deadline_ms"] / 1000
         return refused("vote") if record == "aborted" else (200, {"vote": "prepared", "reserved": True})
@@ -260,8 +277,8 @@ class Faulty:
         if record == "prepared" and self.fault == "never aborts":
             return 200, {"state": "aborted"}
         is_ignored = self.fault == "releases only acknowledged reservations" and not message.get("acknowledged")
-        if record == "prepared" and self.fault != "does not release" and not is_ignored:
-            self.stock += 1
+        if self.fault != "does not release" and not is_ignored:
+            self._put_back(message)
         cluster.branches[key] = "aborted"
         self.prepared.pop((id(cluster), key), None)
         return 200, {"state": "aborted"}
@@ -281,11 +298,13 @@ class Faulty:
         if key[0] == cluster.saga_floor and self.fault == "refuses new steps at the floor":
             return refused("state")
         if message["payload"]["quantity"] <= self.stock:
-            self.stock -= 1
+            self._take(message)
             cluster.steps[key] = {"state": self._done, "result": self.stock}
             return 200, cluster.steps[key]
         if message["kind"] == "retry" and self.fault != "records the refusal of a retry step":
             return 503, {"code": "pending", "reason": "no"}
+        if self.fault == "keeps part of a refused do":
+            self._take(message)
         cluster.steps[key] = {"state": "refused"}
         return refused("state")
 
@@ -301,11 +320,17 @@ class Faulty:
         elif record["state"] == self._done:
             if message["result"] is None and self.fault == "fails to refund without a result":
                 return 400, {"detail": "result is required"}
-            self.stock += {
+            refunds = {
                 "does not refund": False,
                 "refunds only with a result": message["result"] is not None,
                 "refunds only acknowledged steps": message.get("acknowledged", False),
             }.get(self.fault, True)
+            if self.fault == "does not lock steps":
+                self.stock += 1  # the hold would prevent the double refund
+            elif refunds:
+                self._put_back(message)
+        elif record["state"] == "refused":
+            self._put_back(message)
         cluster.steps[key] = {"state": "undone"}
         return 200, {"state": "compensated" if self.fault == "misspells a state" else "undone"}
 

@@ -28,6 +28,8 @@ FAULTS = {
     "recomputes results": Rule.IDEMPOTENCE,
     "forgets refusals": Rule.REFUSALS,
     **{f"turns an exception in {call} into a refusal": Rule.REFUSALS for call in ("prepare", "do")},
+    "keeps part of a refused prepare": Rule.REFUSALS,
+    "keeps part of a refused do": Rule.REFUSALS,
     "loses the epoch in a restart": Rule.DURABILITY,
     "loses the floor in a restart": Rule.DURABILITY,
     "loses tombstones in a restart": Rule.DURABILITY,
@@ -41,6 +43,7 @@ FAULTS = {
     "accepts any token": Rule.TOKEN,
     "does not release": Rule.DECISIONS,
     "releases only acknowledged reservations": Rule.DECISIONS,
+    "restores a snapshot": Rule.DECISIONS,
     "keeps no tombstones": Rule.TOMBSTONES,
     "commits anything": Rule.CONTRADICTIONS,
     "lists nothing": Rule.LISTING,
@@ -135,6 +138,11 @@ async def test_outcome_queries_need_the_in_doubt_header():
     report = await checked(Faulty("asks without the in-doubt header", without=("do",)))
     assert list(report.broken) == [Rule.INQUIRY]
     assert "Outlast-In-Doubt: true" in report.findings[0].expected
+
+
+async def test_two_prepared_branches_of_one_transaction_need_separate_holds():
+    report = await checked(Faulty("keys holds by gid", without=("do",)))
+    assert list(report.broken) == [Rule.KEYS]
 
 
 def test_every_rule_has_a_fault():
