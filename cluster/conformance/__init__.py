@@ -8,7 +8,7 @@ player         sends messages as a node does, records them, and rolls back what 
 orders         the cases that send messages in every order, and at the same time
 common         the other cases for all participants: epochs, clusters, refusals, large requests, tokens and restarts
 two_phase      the cases for the floor and for in-doubt branches
-sagas          the cases for open and ended sagas
+sagas          the cases for pivots, retry steps, lost payloads, and open and ended sagas
 stand_in_node  answers the participant's outcome queries
 run            selects and runs the cases
 report         the result, as text and as JSON

@@ -51,7 +51,7 @@ async def in_order(player: Player, protocol: Protocol, order: Sequence[str]) -> 
         responses.append(response := await player.send(call, branch))
         if response.word != wanted:
             raise Broken(_blame(order[:count], wanted, response.word), f"the response to the last {call} is {wanted}")
-        _expect_one_result(Rule.HALT if call == "halt" else Rule.IDEMPOTENCE, responses)
+        expect_one_result(Rule.HALT if call == "halt" else Rule.IDEMPOTENCE, responses)
     # All shorter orders have passed, so a wrong effect is due to the repetition, or else to the last message.
     last = prediction.responses[-1]
     rule = Rule.IDEMPOTENCE if len(set(order)) < len(order) else _blame(order, last, last)
@@ -73,7 +73,8 @@ def _blame(order: Sequence[str], wanted: str, actual: str) -> Rule:
     )
 
 
-def _expect_one_result(rule: Rule, responses: Iterable[Response]) -> None:
+def expect_one_result(rule: Rule, responses: Iterable[Response]) -> None:
+    """Different results in the responses about one step break `rule`."""
     results = [json.loads(each.answer.result or "null") for each in responses if type(each.answer) is Done]
     if other := [result for result in results if result != results[0]]:
         first, second = json.dumps(results[0]), json.dumps(other[0])
@@ -108,7 +109,7 @@ async def overlapping(player: Player, protocol: Protocol, earlier: Sequence[str]
                 for each in (straight, swapped)
             )
             raise Broken(Rule.LOCKING, "; or ".join(options))
-        _expect_one_result(Rule.LOCKING, responses)
+        expect_one_result(Rule.LOCKING, responses)
         await player.expect_change(Rule.LOCKING, before, fitting[0].effects * player.units[protocol])
         await player.finish_case()
 

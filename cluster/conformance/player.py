@@ -41,6 +41,7 @@ class Branch:
     """A branch or step, with what a node would remember about it.
 
     acknowledged: the participant has reported work that only its record can take back.
+    has_payload: false if a restore has lost the payload, so that messages have null instead.
     """
 
     gid: m.Gid
@@ -48,6 +49,7 @@ class Branch:
     number: int
     acknowledged: bool = False
     result: bytes | None = None
+    has_payload: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +109,7 @@ class Player:
         gid, name = str(branch.gid), branch.name
         template = self.target.refused if refused else self.target.payload
         assert template is not None
-        payload = template.replace("{n}", str(branch.number)).encode()
+        payload = template.replace("{n}", str(branch.number)).encode() if branch.has_payload else b"null"
         messages: dict[str, m.Request] = {
             "prepare": m.Prepare(gid, name, payload),
             "commit": m.Commit(gid, name),
@@ -149,6 +151,7 @@ class Player:
             f"kind {kind}": kind != "step",
             f"deadline_ms {stamp.deadline_ms}": deadline_s is not None,
             "the payload of --refused": refused,
+            "payload null": not branch.has_payload,
             "acknowledged": getattr(message, "acknowledged", False),
             f"padded to {size // 1000} kB": size > 0,
         }
@@ -195,8 +198,8 @@ class Player:
             branch.acknowledged, branch.result = True, answer.result
         elif type(answer) is m.Started or (type(answer) is m.Prepared and answer.reserved):
             branch.acknowledged = True
-        # A retry step cannot be compensated.
-        if isinstance(answer, m.Acked | m.StaleEpoch | m.Refused) or kind == "retry":
+        # A pivot or a retry step cannot be compensated.
+        if isinstance(answer, m.Acked | m.StaleEpoch | m.Refused) or kind != "step":
             self._unfinished.pop(branch, None)
         elif type(answer) is not m.Contradicted:
             self.note_work(call, branch)  # again, because an overlapping rollback may have been acknowledged meanwhile

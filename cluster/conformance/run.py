@@ -216,6 +216,11 @@ def _cases(player: Player, protocol: Protocol, node: StandInNode | None) -> Iter
             title = f"an in-doubt branch that has {outcome}"
             yield case("in doubt", title, Rule.INQUIRY, ask, Rule.LISTING, Rule.PATIENCE, Rule.INQUIRY)
     else:
+        title = "a do and an undo with a null payload, as after a restore"
+        yield case("lost payloads", title, Rule.COMPENSATION, partial(sagas.lost_payload, player))
+        for kind in ("pivot", "retry"):
+            repeat = partial(sagas.repeated_step, player, kind)
+            yield case(f"{kind} steps", f"a duplicate of a {kind} step", Rule.IDEMPOTENCE, repeat)
         yield case("retry steps", "a retry step that fails", Rule.RETRY_STEPS, partial(sagas.retry_step, player))
         yield case("open sagas", "a saga that has ended", Rule.ENDED_SAGAS, partial(sagas.ended_saga, player))
         yield case("open sagas", "a saga that is open", Rule.OPEN_SAGAS, partial(sagas.open_saga, player))

@@ -1,4 +1,4 @@
-"""The cases for sagas alone: retry steps, and the lists of open sagas."""
+"""The cases for sagas alone: pivots, retry steps, lost payloads, and the lists of open sagas."""
 
 import asyncio
 import time
@@ -6,7 +6,8 @@ from contextlib import suppress
 from typing import Final
 
 from .model import SAGAS, TWO_PHASE
-from .player import BRANCH, Player
+from .orders import expect_one_result
+from .player import BRANCH, Branch, Player, Response
 from .rules import Broken, Rule, Skipped, Unsupported
 
 _PAUSE_S: Final = 0.1
@@ -16,16 +17,52 @@ async def retry_step(player: Player) -> None:
     """A retry step that fails runs again when it is retried."""
     if player.target.refused is None:
         raise Skipped("give a payload that is refused with --refused")
-    branch = player.branch()
-    await player.expect(Rule.RETRY_STEPS, "503 pending", "do", branch, refused=True, kind="retry")
+    rule, branch, before = Rule.RETRY_STEPS, player.branch(), await player.look()
+    await player.expect(rule, "503 pending", "do", branch, refused=True, kind="retry")
+    if (await _run_step(player, branch, "retry")).word != player.accepted[SAGAS]:
+        raise Broken(rule, f"the step runs again, and the response is {player.accepted[SAGAS]}")
+    await player.expect_change(rule, before, player.units[SAGAS])
+
+
+async def _run_step(player: Player, branch: Branch, kind: str) -> Response:
+    """Send a `do` until it is no longer pending, or until the timeout."""
     deadline_s = time.monotonic() + player.target.timeout_s
-    while (word := (await player.send("do", branch, kind="retry")).word) == "503 pending":
+    while (response := await player.send("do", branch, kind=kind)).word == "503 pending":
         if time.monotonic() >= deadline_s:
             break
         player.transcript.pop()
         await asyncio.sleep(_PAUSE_S)  # the participant may delay the next attempt
-    if word != player.accepted[SAGAS]:
-        raise Broken(Rule.RETRY_STEPS, f"the step runs again, and the response is {player.accepted[SAGAS]}")
+    return response
+
+
+async def repeated_step(player: Player, kind: str) -> None:
+    """A pivot or a retry step is recorded like any other step, although it is never compensated."""
+    rule, branch, before = Rule.IDEMPOTENCE, player.branch(), await player.look()
+    first = await _run_step(player, branch, kind)
+    if first.word != player.accepted[SAGAS]:  # no rule says that a payload must suit every kind of step
+        raise Skipped(f"the participant responds to --payload in a {kind} step with {first.word}")
+    second = await _run_step(player, branch, kind)
+    if second.word != first.word:
+        raise Broken(rule, f"the response to the last do is {first.word}")
+    expect_one_result(rule, (first, second))
+    await player.expect_change(rule, before, player.units[SAGAS])
+    if kind == "pivot":
+        expect_one_result(Rule.HALT, (first, await player.expect(Rule.HALT, first.word, "halt", branch)))
+
+
+async def lost_payload(player: Player) -> None:
+    """A step is repeated and compensated from its record, because a restored cluster may not have its payload."""
+    branch, unknown, before = player.branch(), player.branch(), await player.look()
+    first = await player.expect(Rule.COMPENSATION, player.accepted[SAGAS], "do", branch)
+    branch.has_payload = unknown.has_payload = False
+    try:
+        expect_one_result(Rule.IDEMPOTENCE, (first, await player.expect(Rule.IDEMPOTENCE, first.word, "do", branch)))
+        branch.result = None
+        await player.roll_back(Rule.COMPENSATION, SAGAS, branch)
+    finally:
+        branch.has_payload = True  # after a failure, the cleanup needs an undo that the participant accepts
+    await player.expect_change(Rule.COMPENSATION, before, 0 * before)
+    await player.roll_back(Rule.EMPTY_COMPENSATION, SAGAS, unknown)
 
 
 async def open_saga(player: Player, epoch: int = 0) -> None:

@@ -289,6 +289,8 @@ class Faulty:
         return 200, record | ({"result": self.stock + len(self.messages)} if self.fault == "recomputes results" else {})
 
     def _do(self, cluster, key, record, message):
+        if message["payload"] is None and self.fault == "validates the payload of a duplicate":
+            return refused("state")
         if record is not None:
             return self._shown(record)
         if cluster.has_ended(key[0]):
@@ -300,8 +302,11 @@ class Faulty:
         if message["payload"]["quantity"] <= self.stock:
             self._take(message)
             cluster.steps[key] = {"state": self._done, "result": self.stock}
+            if self.fault == f"does not record {message['kind']} steps":
+                return 200, cluster.steps.pop(key)
             return 200, cluster.steps[key]
         if message["kind"] == "retry" and self.fault != "records the refusal of a retry step":
+            self.stock -= self.fault == "keeps part of a failed retry step"
             return 503, {"code": "pending", "reason": "no"}
         if self.fault == "keeps part of a refused do":
             self._take(message)
@@ -309,6 +314,8 @@ class Faulty:
         return refused("state")
 
     def _undo(self, cluster, key, record, message):
+        if record is None and message["payload"] is None and self.fault == "needs a payload for a tombstone":
+            return 400, {"detail": "payload is required"}
         if record is None and cluster.has_ended(key[0]):
             return 200, {"state": "undone"}
         if record is None and message.get("acknowledged") and self.fault != "hides lost records":
@@ -322,6 +329,7 @@ class Faulty:
                 return 400, {"detail": "result is required"}
             refunds = {
                 "does not refund": False,
+                "refunds only with a payload": message["payload"] is not None,
                 "refunds only with a result": message["result"] is not None,
                 "refunds only acknowledged steps": message.get("acknowledged", False),
             }.get(self.fault, True)
@@ -335,6 +343,10 @@ class Faulty:
         return 200, {"state": "compensated" if self.fault == "misspells a state" else "undone"}
 
     def _halt(self, cluster, key, record, message):
+        if self.fault == "halts pivots that are done" and any(
+            each.get("kind") == "pivot" and each["gid"] == message["gid"] for _, each in self.messages
+        ):
+            return refused("state")
         if record is not None:
             return (200, record) if record["state"] == self._done else refused("state")
         if not cluster.has_ended(key[0]) and self.fault != "does not record a halt":

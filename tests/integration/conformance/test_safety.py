@@ -138,6 +138,6 @@ async def test_each_branch_gets_its_own_number_in_the_payload():
     async with Faulty(without=("prepare",)).serving() as participant:
         await check(participant.target(payload='{"quantity": 1, "id": {n}}', refused=None))
     ids = {
-        (each["gid"], each["branch"], each["payload"]["id"]) for _, each in participant.messages if "payload" in each
+        (each["gid"], each["branch"], each["payload"]["id"]) for _, each in participant.messages if each.get("payload")
     }
     assert len(ids) == len({each[:2] for each in ids}) == len({each[2] for each in ids}) > 50
