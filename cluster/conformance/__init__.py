@@ -6,7 +6,8 @@ model          the correct responses, computed by the state machines of Outlast'
 caller         an HTTP client that rejects compressed responses, as a node does
 player         sends messages as a node does, records them, and rolls back what they leave behind
 orders         the cases that send messages in every order, and at the same time
-common         the other cases for all participants: epochs, clusters, refusals, large requests, tokens and restarts
+common         the other cases for all participants: epochs, clusters, refusals, large requests and tokens
+restarts       the case that kills and restarts the participant
 two_phase      the cases for the floor and for in-doubt branches
 sagas          the cases for pivots, retry steps, lost payloads, and open and ended sagas
 stand_in_node  answers the participant's outcome queries

@@ -1,4 +1,4 @@
-"""The cases that apply to both protocols, such as the first run, clusters, refusals, epochs, tokens and restarts."""
+"""The cases that apply to both protocols, such as the first run, clusters, refusals, epochs and tokens."""
 
 import asyncio
 import itertools
@@ -126,6 +126,7 @@ async def refusal(player: Player, protocol: Protocol) -> None:
     await player.expect(Rule.REFUSALS, "refused", protocol.work, branch)
     await player.roll_back(Rule.REFUSALS, protocol, branch)
     await player.expect_change(Rule.REFUSALS, before, 0 * before)
+    player.records_refusals.add(protocol)
 
 
 async def lock_conflict(player: Player, protocol: Protocol) -> None:
@@ -255,41 +256,3 @@ async def missing_token(player: Player, protocol: Protocol) -> None:
                 if response.status not in (401, 403, *wire.NO_SUCH_CALL):
                     player.transcript.append(f"{method} {path} with {shown} -> {response.status}")
                     raise Broken(Rule.TOKEN, "the response is 401")
-
-
-async def restart(player: Player, protocol: Protocol) -> None:
-    """Records, effects, the epoch and whatever allowed records to be deleted all survive a crash."""
-    if player.target.restart is None:
-        raise Skipped("give a command that kills and restarts the participant with --restart")
-    rule, accepted, before = Rule.DURABILITY, player.accepted[protocol], await player.look()
-    stale, former = player.branch(), player.epoch
-    player.new_epoch()
-    deleted, tombstone, working = (player.branch() for _ in range(3))
-    await player.roll_back(rule, protocol, deleted)
-    await player.roll_back(rule, protocol, tombstone, floor=tombstone.gid if protocol is TWO_PHASE else None)
-    if protocol is SAGAS:
-        with suppress(Unsupported):
-            await player.open_sagas(tombstone.gid)
-    await player.start(rule, protocol, working)
-
-    connections = player.connections
-    restarting = asyncio.ensure_future(player.target.restart())
-    try:
-        await asyncio.shield(restarting)
-    finally:
-        await restarting  # even after Ctrl-C, because only a running participant can abort the branch
-    player.transcript.append("--restart")
-
-    await player.expect(rule, "409 stale_epoch", protocol.work, stale, epoch=former)
-    if accepted == "prepared":
-        await player.expect(rule, "committed", "commit", working)
-    elif protocol is SAGAS:
-        await player.expect(rule, accepted, "halt", working)
-    await player.expect(rule, "refused", protocol.work, tombstone)
-    await player.expect(rule, "refused", protocol.work, deleted)
-    await player.expect_change(rule, before, player.units[protocol])
-    if player.connections == connections:
-        raise Skipped(
-            "a connection from before --restart still works, so the command has not killed the participant. If a "
-            "proxy holds that connection, check the participant's own URL, or restart the proxy too"
-        )

@@ -67,6 +67,8 @@ class Player:
     units: for each protocol, how much one piece of work changes the number that `Target.look` returns.
     reserves: the participant's votes have `"reserved": true`.
     prepares_two: the participant has prepared a branch while another was prepared.
+    asks: the participant has asked for the outcome of an in-doubt branch, and has applied that outcome.
+    records_refusals: the protocols in which the refusal of `Target.refused` has proved to be final.
     transcript: the messages of the current case, with their responses.
     last: the most recent response.
     """
@@ -79,6 +81,8 @@ class Player:
         self.units: dict[Protocol, Decimal] = {}
         self.reserves = False
         self.prepares_two = False
+        self.asks = False
+        self.records_refusals: set[Protocol] = set()
         self.transcript: list[str] = []
         self.last: Response | None = None
         self._sequence = 0

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import Final, NamedTuple
 
-from . import common, orders, sagas, two_phase
+from . import common, orders, restarts, sagas, two_phase
 from .caller import NodeCaller
 from .model import SAGAS, TWO_PHASE, Protocol
 from .player import Player
@@ -229,6 +229,7 @@ def _cases(player: Player, protocol: Protocol, node: StandInNode | None) -> Iter
         title = "a saga that is open after a restore, when the numbers in open_sagas exceed 2^53"
         yield case("open sagas", title, Rule.OPEN_SAGAS, restored, Rule.OPEN_SAGAS)
     needs = (Rule.STALE_WORK, Rule.FLOOR, Rule.OPEN_SAGAS, Rule.ENDED_SAGAS)
-    yield case("a restart", f"a restart after a {work}", Rule.DURABILITY, shared(common.restart), *needs)
+    restart = partial(restarts.restart, player, protocol, node)
+    yield case("a restart", f"a restart after a {work}", Rule.DURABILITY, restart, *needs)
     title = f"a {work} after a restore, when a gid as one number exceeds 2^53"
     yield case(_LARGE_GIDS, title, Rule.KEYS, shared(common.restored_gids), Rule.KEYS)

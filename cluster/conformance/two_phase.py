@@ -121,6 +121,7 @@ async def in_doubt(player: Player, node: StandInNode | None, outcome: str) -> No
     await player.expect_change(Rule.INQUIRY, before, (outcome == "committed") * player.units[TWO_PHASE])
     if node.saw_no_header:
         raise Broken(Rule.INQUIRY, f"the participant's queries have the header {IN_DOUBT_HEADER}: true")
+    player.asks = True
 
 
 async def wait_for_queries(player: Player, node: StandInNode, branch: Branch, *, queries: int | None) -> bool:

@@ -56,6 +56,8 @@ class Faulty:
         self.clusters = defaultdict(Cluster)
         self.prepared = {}
         self._stock_before, self._holds = {}, set()
+        self._refusals, self._unwatched = [], []
+        self.keeps_alive = True
         self.messages = []
         self.on_message = None
         self._locks = defaultdict(asyncio.Lock)
@@ -97,8 +99,18 @@ class Faulty:
             await runner.cleanup()
 
     async def _restart(self):
+        # The server accepts connections in order, so after this response it knows all of those that it must close.
+        async with aiohttp.request("GET", f"{self.url}/branches"):
+            pass
         for connection in self._runner.server.connections:
             connection.force_close()
+        if self.fault == "loses holds in a restart":
+            self._holds.clear()
+        if self.fault == "stops asking after a restart":
+            self._unwatched = [message for message, _ in self.prepared.values()]
+        for call, records, key in self._refusals:
+            if self.fault == f"loses a refused {call} in a restart":
+                records.pop(key, None)
         for cluster in self.clusters.values():
             if self.fault == "loses the epoch in a restart":
                 cluster.epoch = 0
@@ -115,6 +127,8 @@ class Faulty:
             while self.fault != "never asks":
                 await asyncio.sleep(0.01)
                 for message, _ in list(self.prepared.values()):
+                    if message in self._unwatched:
+                        continue
                     node = f"http://{HOST}:{self.node_port}"
                     if self.fault == "trusts the coordinators of a message":
                         node = next(iter(message["coordinators"]), node)
@@ -159,7 +173,10 @@ class Faulty:
             status = 404
         if self.on_message is not None:
             status, body = await self.on_message(call, message) or (status, body)
-        return web.json_response(body, status=status)
+        response = web.json_response(body, status=status)
+        if not self.keeps_alive:
+            response.force_close()
+        return response
 
     def _cluster(self, name):
         return self.clusters[name.split("-")[0] if self.fault == "splits gids from the left" else name]
@@ -185,7 +202,10 @@ class Faulty:
             has_conflict = call in ("prepare", "do") and record is None and self.prepared
             if has_conflict and (response := await self._conflict(call, cluster, key)):
                 return response
-            return getattr(self, f"_{call}")(cluster, key, record, message)
+            response = getattr(self, f"_{call}")(cluster, key, record, message)
+            if record is None and "refused" in response[1].values():
+                self._refusals.append((call, cluster.steps if is_step else cluster.branches, key))
+            return response
 
     async def _conflict(self, call, cluster, key):
         refusal = refused("vote" if call == "prepare" else "state")

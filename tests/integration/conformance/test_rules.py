@@ -37,6 +37,9 @@ FAULTS = {
     "loses the epoch in a restart": Rule.DURABILITY,
     "loses the floor in a restart": Rule.DURABILITY,
     "loses tombstones in a restart": Rule.DURABILITY,
+    "loses a refused prepare in a restart": Rule.DURABILITY,
+    "loses a refused do in a restart": Rule.DURABILITY,
+    "loses a refused halt in a restart": Rule.DURABILITY,
     "ignores epochs": Rule.STALE_WORK,
     "fences halts": Rule.STALE_DECISIONS,
     **{f"rejects epoch 0 in {call}": Rule.STALE_DECISIONS for call in ("commit", "abort", "undo", "halt")},
@@ -172,8 +175,33 @@ async def test_what_the_manual_makes_optional_is_reported_as_unchecked(options, 
     assert reason.startswith(unchecked)
 
 
-async def test_a_restart_that_leaves_the_participant_running_does_not_prove_durability():
-    report = await checked(Faulty("loses the epoch in a restart", without=("prepare",)), restart=lambda: turns(1))
+async def test_both_protocols_roll_back_work_after_the_restart():
+    report = await checked(Faulty("loses holds in a restart"))
+    assert list(report.broken) == [Rule.DURABILITY]
+    assert [finding.case for finding in report.findings] == ["a restart after a prepare", "a restart after a do"]
+
+
+async def test_outcome_queries_must_resume_after_the_restart():
+    async def restart():
+        await participant._restart()
+        object.__setattr__(target, "ask_within_s", 0.1)  # only now, so that no earlier case can time out
+
+    async with Faulty("stops asking after a restart", without=("do",)).serving() as participant:
+        report = await check(target := participant.target(restart=restart))
+    assert [(each.rule, each.case) for each in report.findings] == [(Rule.INQUIRY, "a restart after a prepare")]
+
+
+async def test_a_participant_without_keep_alive_can_prove_durability():
+    participant = Faulty(without=("prepare",))
+    participant.keeps_alive = False
+    assert Rule.DURABILITY in (await checked(participant)).passed
+
+
+@pytest.mark.parametrize("keeps_alive", [True, False])
+async def test_a_restart_that_leaves_the_participant_running_does_not_prove_durability(keeps_alive):
+    participant = Faulty("loses the epoch in a restart", without=("prepare",))
+    participant.keeps_alive = keeps_alive
+    report = await checked(participant, restart=lambda: turns(1))
     assert Rule.DURABILITY not in report.passed
     assert "  rule 6: a connection from before --restart still works" in "\n".join(report.lines())
 

@@ -41,7 +41,7 @@ async def test_an_interruption_during_the_restart_waits_for_the_participant():
 
     async with Faulty().serving() as participant:
         report = await check(participant.target(restart=restart), stop=stop)
-    assert (report.interrupted, events, participant.prepared) == (True, [("restarted", 1)], {})
+    assert (report.interrupted, events, participant.prepared) == (True, [("restarted", 2)], {})
     assert {Rule.DURABILITY, Rule.COMPENSATION} <= report.unchecked["the check did not finish"]
 
 
