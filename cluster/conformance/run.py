@@ -224,7 +224,8 @@ def _cases(player: Player, protocol: Protocol, node: StandInNode | None) -> Iter
         yield case("retry steps", "a retry step that fails", Rule.RETRY_STEPS, partial(sagas.retry_step, player))
         yield case("open sagas", "a saga that has ended", Rule.ENDED_SAGAS, partial(sagas.ended_saga, player))
         yield case("open sagas", "a saga that is open", Rule.OPEN_SAGAS, partial(sagas.open_saga, player))
-        yield case("open sagas", "new steps of a saga that is open", Rule.OPEN_SAGAS, partial(sagas.new_steps, player))
+        play_new = partial(sagas.new_steps, player)
+        yield case("open sagas", "new steps of a saga that is open", Rule.OPEN_SAGAS, play_new, Rule.KEYS)
         restored = partial(sagas.open_saga, player, common.RESTORED_EPOCH)
         title = "a saga that is open after a restore, when the numbers in open_sagas exceed 2^53"
         yield case("open sagas", title, Rule.OPEN_SAGAS, restored, Rule.OPEN_SAGAS)
