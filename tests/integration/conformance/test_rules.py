@@ -94,12 +94,20 @@ async def test_a_correct_participant_passes_every_rule():
     assert participant.prepared == {}
 
 
+def unaffected_work(fault):
+    """The work of the protocol that the fault does not touch. Leaving that protocol out saves time."""
+    if fault in ("deletes steps below the floor", "turns an exception in do into a refusal"):
+        return ()  # these need both protocols
+    words = {FAULTS[fault].section, *fault.split()}
+    if words & {"Rules for two-phase commit", "prepare", "commit", "abort", "branches"}:
+        return ("do",)
+    return ("prepare",) if words & {"Rules for sagas", "do", "undo", "halt", "open_sagas", "steps", "payload"} else ()
+
+
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_a_fault_breaks_only_its_rule(fault):
     impatient = {"ask_within_s": 0.1} if FAULTS[fault] is Rule.INQUIRY else {}
-    # To save time, leave out the protocol that the fault does not touch.
-    without = {"Rules for two-phase commit": ("do",), "Rules for sagas": ("prepare",)}.get(FAULTS[fault].section, ())
-    participant = Faulty(fault, without=() if fault == "deletes steps below the floor" else without)
+    participant = Faulty(fault, without=unaffected_work(fault))
     report = await checked(participant, **impatient)
     assert list(report.broken) == [FAULTS[fault]], "\n".join(report.lines())
     assert (report.error, report.left_prepared, participant.prepared) == (None, [], {})
