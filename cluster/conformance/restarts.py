@@ -1,10 +1,11 @@
 """The case that kills and restarts the participant. Restarts are slow, so one restart serves many branches."""
 
 import asyncio
-import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from urllib.parse import urlsplit
+
+from outlast.coordinator.tls import client_context
 
 from .common import contend
 from .model import SAGAS, TWO_PHASE, Protocol
@@ -99,7 +100,7 @@ async def _run(command: Callable[[], Awaitable[object]]) -> None:
 async def _connection_survives(target: Target, command: Callable[[], Awaitable[object]]) -> bool:
     """Open a connection, run the command, and return whether a request on that connection still gets a response."""
     url = urlsplit(target.url)
-    tls = ssl.create_default_context(cafile=target.ca) if url.scheme == "https" else None
+    tls = client_context(target.ca) if url.scheme == "https" else None
     try:
         async with asyncio.timeout(target.timeout_s):
             reader, writer = await asyncio.open_connection(url.hostname, url.port or (443 if tls else 80), ssl=tls)
