@@ -1070,5 +1070,16 @@ async def test_a_retry_decorator_keeps_the_savepoint_of_the_atomic_decorator_ben
             if orders:
                 raise ConnectionError
 
+        @method_decorator([retried, transaction.atomic(box.alias)])
+        def give_up(self, branch) -> None:
+            transaction.set_rollback(True, box.alias)
+
+        @method_decorator(retried)
+        @transaction.atomic(box.alias)
+        def give_up_too(self, branch) -> None:
+            transaction.set_rollback(True, box.alias)
+
+    for method in (Seats().give_up, Seats().give_up_too):
+        assert (await box.step(method)).reason.startswith("failed_transaction")
     assert isinstance(await box.step(Seats().book), Done)
     assert box.orders() == ["second"]
