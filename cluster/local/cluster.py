@@ -282,7 +282,7 @@ class LocalCluster:
                 down=down,
                 ca=None if self.ca is None else str(self.ca.resolve()),
                 token_file=None if token_file is None else str(token_file.resolve()),
-                directory=str(self.data),
+                directory=str(self.data.resolve()),
             ),
         )
 

@@ -115,13 +115,15 @@ def running_original(data: Path) -> Path | None:
     original = _read_running(Path(copy.directory))
     if original is None or original.cluster != copy.cluster:
         return None
-    shared = {row.identity for row in copy.nodes} & {row.identity for row in original.nodes}
+    copied = {row.identity for row in (*copy.nodes, *copy.services)}
+    shared = copied & {row.identity for row in (*original.nodes, *original.services)}
     return Path(copy.directory) if any(each is not None and each.alive for each in shared) else None
 
 
 def _relocated(running: Running, old: Path, new: Path) -> Running:
     def moved(word: str) -> str:
-        return str(new / Path(word).relative_to(old)) if Path(word).is_relative_to(old) else word
+        spellings = (Path(os.path.normpath(word)), Path(os.path.realpath(word))) if os.path.isabs(word) else ()
+        return next((str(new / path.relative_to(old)) for path in spellings if path.is_relative_to(old)), word)
 
     return replace(
         running,

@@ -614,12 +614,13 @@ def test_a_copied_directory_leaves_the_original_alone(tmp_path):
     try:
         outlast("up", "--data", original, "--nodes", 1, "--shop", "--detach")
         shutil.copytree(original, copy)
+        assert f"is a copy of {original}" in outlast("tx", "list", "--data", copy).stderr
+        outlast("kill", "n1", "--data", original)
         for words in (["down"], ["up", "--detach"]):
             assert f"is a copy of {original}" in outlast(*words, "--data", copy, status=1).stderr
-        assert f"is a copy of {original}" in outlast("tx", "list", "--data", copy).stderr
-        assert [each.alive for each in identities(original)] == [True] * 4
+        assert [each.alive for each in identities(original)] == [True] * 3
     finally:
-        outlast("down", "--data", original)
+        outlast("down", "--data", original / ".." / "original")
     assert str(copy / "shop") in LocalCluster.open(copy).services["inventory"].program.arguments
     moved = original.rename(tmp_path / "moved")
     assert str(moved / "shop") in LocalCluster.open(moved).services["inventory"].program.arguments
