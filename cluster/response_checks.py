@@ -154,6 +154,7 @@ CREDENTIALS: Final[Shape] = {
     "node_cas": [printable],
     "edited_settings": [lambda value: isinstance(value, str)],
     "config_error": lambda value: value is None or isinstance(value, str),
+    "certificate_error": lambda value: value is None or isinstance(value, str),
     "missing_files": [lambda value: isinstance(value, str)],
 }
 PARTICIPANTS: Final[Shape] = {

@@ -88,6 +88,14 @@ def _with_same_secret(said: Sequence[Mapping[str, Any]], loaded: Loaded) -> Load
 
 def _unapplied(says: Mapping[str, Any], loaded: Mapping[str, Any]) -> Iterable[Finding]:
     where = f"node {says['node']}"
+    if error := loaded.get("certificate_error"):
+        yield finding(
+            where,
+            Severity.CRITICAL,
+            "certificate_unusable",
+            error,
+            "replace the certificate, and send SIGHUP. Until then, restart no node, because it may fail to reconnect",
+        )
     if says.get("reload_failed"):
         yield finding(
             where,

@@ -10,6 +10,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from outlast.cluster.doctor import credentials
+from outlast.cluster.http_client import Caller
 from outlast.coordinator.client.tls import context_of
 from outlast.coordinator.config import ConfigError, TlsFiles
 from outlast.coordinator.serving.tls import handshake_error
@@ -17,7 +19,8 @@ from outlast.coordinator.tls import Tls
 from outlast.participants.server import tls as participant_tls
 from outlast.participants.settings import ServerSettings, SettingsError
 from tests.support.certificates import TOKEN
-from tests.support.nodes import configs
+from tests.support.logs import Replicas
+from tests.support.nodes import configs, running
 
 HOST = "127.0.0.1"
 
@@ -119,3 +122,12 @@ def test_an_intermediate_can_be_trusted_without_its_siblings(tmp_path):
 def test_a_root_does_not_hide_the_expiry_of_an_intermediate(tmp_path):
     tls = Tls.load(install(tmp_path, [Issued("n1", TEAM)], [ROOT, TEAM]))
     assert tls.expiry["tls.ca"] == TEAM.certificate.not_valid_after_utc.timestamp()
+
+
+async def test_the_doctor_reports_a_node_that_started_with_an_unusable_certificate(tmp_path):
+    config = install(tmp_path, [Issued("n1", ROOT, server_only=True)])
+    log = Replicas(nodes=("n1", "n2")).logs["n1"]
+    async with running(config, log, ready=False), Caller(token=TOKEN, ca=config.tls.ca) as caller:
+        loaded = await credentials.look(caller, {"n1": config.me.url})
+    (finding,) = credentials.judge([{"node": "n1", "nodes": []}], loaded, ())
+    assert (finding.code, "clientAuth" in finding.what) == ("certificate_unusable", True)
