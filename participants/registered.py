@@ -2,6 +2,7 @@
 
 import typing
 from collections.abc import Callable, Collection
+from copy import deepcopy
 from datetime import date, time
 from enum import Enum
 from types import UnionType
@@ -61,6 +62,7 @@ class RegisteredFunction:
 
     __slots__ = (
         "after",
+        "declared_kinds",
         "declared_result",
         "defaults",
         "done",
@@ -102,6 +104,8 @@ class RegisteredFunction:
         self.done = Converter(hints.get("done", Any), lenient=True)
         self.returns = hints.get("return", Any)
         self.result_types: list[Converter] = []
+        self.declared_kinds: dict[str, Converter] = {}
+        """The declaration's annotations, where they differ. They only validate; the function's own ones convert."""
         self.declared_result: Any = Any
         """The return type that typed calls expect."""
         self.defaults: dict[str, Any] = {}
@@ -168,12 +172,10 @@ class RegisteredFunction:
         """Applies what typed calls rely on: the return type, and constraints that only the declaration has."""
         self.declared_result = declared.hints.get("return", Any)
         self.add_result_type(self.declared_result)
-        bare_hints, inherited = hints_of(self.function), {}
         for name, parameter in declared.signature.parameters.items():
-            own, hint = self.kinds[name].hint, with_constraints_of(parameter.default, declared.hints.get(name, Any))
-            if Any not in (own, hint) and own != hint and own == bare_hints[name]:
-                inherited[name] = Converter(hint)
-        self.kinds = self.kinds | inherited  # a new dict, because `validate_call` sees only the function's own
+            hint = with_constraints_of(parameter.default, declared.hints.get(name, Any))
+            if hint not in (Any, self.kinds[name].hint):
+                self.declared_kinds[name] = Converter(hint, lenient=True)
 
     def add_result_type(self, hint: Any) -> None:
         """Notes that a caller, or a function that follows this operation, reads the result as `hint`."""
@@ -273,17 +275,22 @@ class RegisteredFunction:
             converter = self.kinds.get(key)
             if converter is None:
                 raise Refuse(f"bad_arguments: {self.name} takes no {key:.60}")
+            if key in self.declared_kinds and not accepted:
+                self._converted(self.declared_kinds[key], key, deepcopy(value))  # a validator may modify its input
             if type(value) in converter.unchanged:
                 continue
             if accepted and not converter.is_plain:
                 arguments[key] = converter.restore(value, f"{self.name}: {key}")
             else:
-                try:
-                    arguments[key] = converter.convert(value)
-                except Mismatch as error:
-                    raise Refuse(f"bad_arguments: {key}{error.path} of {self.name} {error.problem}") from error
+                arguments[key] = self._converted(converter, key, value)
             if self.second_validation is not None:
                 arguments[key] = self.second_validation.argument(key, value, arguments[key])
+
+    def _converted(self, converter: Converter, key: str, value: Any) -> Any:
+        try:
+            return converter.convert(value)
+        except Mismatch as error:
+            raise Refuse(f"bad_arguments: {key}{error.path} of {self.name} {error.problem}") from error
 
 
 def _varies(factory: Callable[[], object]) -> bool:

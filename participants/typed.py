@@ -99,6 +99,8 @@ def _default_of(parameter: inspect.Parameter) -> Any:
     """The constant default of a parameter, or `...` if it has none."""
     default = parameter.default
     if is_pydantic_field(default):
+        if default.default_factory in (list, dict, set, tuple):
+            return default.default_factory()
         return ... if default.is_required() or default.default_factory is not None else default.default
     return ... if default is parameter.empty or type(default) is object else default
 

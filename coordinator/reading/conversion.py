@@ -26,7 +26,7 @@ import msgspec
 from .annotations import alternatives, bare_types, class_of, fields_in, fits_tags, is_pydantic
 from .converted_keys import ConvertedKeys
 from .json_text import ADDRESS_TYPES, ExactFloat, json_of, json_plain, json_value, whole
-from .pydantic_output import literal_enum_member, root_types, without_computed_fields, without_serialization_aliases
+from .pydantic_output import without_computed_fields, without_serialization_aliases, written_type
 from .table_models import is_table_model
 
 _log = logging.getLogger(__name__)
@@ -104,8 +104,8 @@ class Converter:
             except (TypeError, NameError) as error:
                 if not lenient:
                     raise TypeError(str(error)) from error
-                if dataclasses.is_dataclass(kind):
-                    _warn_of_plain_dicts(describe(hint), str(error))
+                if typing.is_typeddict(kind) or any(map(dataclasses.is_dataclass, (kind, *parts))):
+                    _warn_of_plain_json(str(hint) if parts else describe(hint), str(error))
                 self.unchanged.update(_PLAIN[Any][1])
                 return
         self.is_plain = False
@@ -148,8 +148,8 @@ def describe(hint: Any) -> str:
 
 
 @cache
-def _warn_of_plain_dicts(name: str, why: str) -> None:
-    _log.warning("values of the class %s arrive as plain dicts, because it cannot be built from JSON: %s", name, why)
+def _warn_of_plain_json(name: str, why: str) -> None:
+    _log.warning("values of the type %s arrive as plain JSON, because that type cannot be built: %s", name, why)
 
 
 def _has_constraints(hint: Any) -> bool:
@@ -389,9 +389,7 @@ def _translated(hint: Any, value: Any, for_pydantic: bool) -> Any:
         return constrained.convert(value)
     members = bare_types(hint)
     if for_pydantic:
-        members = tuple(root for member in members for root in root_types(member))
-        if (member := literal_enum_member(members, value)) is not NotImplemented:
-            return member
+        members = tuple(map(written_type, members))
     if type(value) in (list, dict):
         if len(members) > 1 and type(value) is dict:
             # If no class fits, a validator may still normalize the tag.

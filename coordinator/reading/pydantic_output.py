@@ -1,33 +1,30 @@
 """Helps Pydantic read back the JSON of its own models, in the cases where its output is not valid input."""
 
-import typing
-from enum import Enum
-from typing import Any, Literal
+from typing import Any
 
-from .annotations import bare_types, class_of, fields_in
+from .annotations import fields_in
 
 
-def root_types(member: Any) -> tuple[Any, ...]:
-    """A `RootModel` is written as its root, so the root's annotation applies to the value."""
+def written_type(member: Any) -> Any:
+    """A `RootModel` of bytes is written as base64, which Pydantic would take for the bytes themselves."""
     if getattr(member, "__pydantic_root_model__", False):
-        return bare_types(member.model_fields["root"].annotation)
-    return (member,)
-
-
-def literal_enum_member(members: tuple[Any, ...], value: Any) -> Any:
-    """For `Literal[Kind.CARD]`, Pydantic accepts only what equals the member, which a plain enum's value does not."""
-    literals = [each for member in members if class_of(member) is Literal for each in typing.get_args(member)]
-    return next((each for each in literals if isinstance(each, Enum) and each != value == each.value), NotImplemented)
+        root = member.model_fields["root"]
+        if root.annotation in (bytes, list[bytes]) and not root.metadata:
+            return root.annotation
+    return member
 
 
 def without_serialization_aliases(member: Any, value: dict[str, Any]) -> dict[str, Any]:
     """With `serialize_by_alias`, Pydantic writes a field under a name that it would ignore in its input."""
     if not getattr(member, "model_config", {}).get("serialize_by_alias"):
         return value
+    aliases = [field.validation_alias for field in member.model_fields.values()]
+    choices = [choice for alias in aliases for choice in getattr(alias, "choices", [alias])]
+    accepted = {*member.model_fields, *(getattr(choice, "path", [choice])[0] for choice in choices)}
     names = {
         field.serialization_alias: name
         for name, field in member.model_fields.items()
-        if field.serialization_alias != field.validation_alias and name not in value
+        if field.serialization_alias not in accepted and name not in value
     }
     return {names.get(key, key): each for key, each in value.items()}
 

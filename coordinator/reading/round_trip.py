@@ -74,6 +74,36 @@ def check_result(converter: Converter, value: Any) -> None:
 
 def check_bytes(hint: Any, value: Any) -> None:
     """Raises `Mismatch` for bytes that are annotated as a string, or the reverse. Base64 would garble either one."""
+    # Following the annotation through a large value is slow, and most values have nothing to do with bytes.
+    if _has_bytes(value) or _mentions_bytes(hint, {}):
+        _check_bytes(hint, value)
+
+
+def _has_bytes(value: Any) -> bool:
+    if isinstance(value, _BYTES):
+        return True
+    if isinstance(value, Mapping):
+        parts = [*value, *value.values()]
+    elif isinstance(value, (set, frozenset, *_SEQUENCES)):
+        parts = list(value)
+    else:
+        parts = list((_parts(value) or {}).values())
+    return any(_has_bytes(part) for part in parts if type(part) not in _JSON_SCALARS)
+
+
+def _mentions_bytes(hint: Any, seen: dict[int, Any]) -> bool:
+    """seen: the annotations that were already visited, by identity, because they may be recursive and unhashable."""
+    if hint in _JSON_TYPES or id(hint) in seen:
+        return False
+    seen[id(hint)] = hint
+    for member in bare_types(hint):
+        parts = [*typing.get_args(member), *(field.hint for field in (fields_in(member) or {}).values())]
+        if member is bytes or any(_mentions_bytes(part, seen) for part in parts):
+            return True
+    return False
+
+
+def _check_bytes(hint: Any, value: Any) -> None:
     if type(value) is hint and hint in _JSON_TYPES:
         return
     members = [member for member in bare_types(hint) if member is not type(None)]
@@ -82,7 +112,10 @@ def check_bytes(hint: Any, value: Any) -> None:
     if isinstance(value, _BYTES) and str in members and not any(kind in members for kind in _BYTES):
         raise Mismatch("is bytes, but is annotated as str, so it would arrive as base64 text. Call .decode()")
     if isinstance(value, str) and members == [bytes]:
-        raise Mismatch("is a str, but is annotated as bytes, so it would be decoded as base64. Call .encode()")
+        raise Mismatch(
+            "is a str, but is annotated as bytes, so it would be decoded as base64. Call .encode(), or "
+            "base64.b64decode() if the text is base64"
+        )
     if len(members) > 1:
         members = [member for member in members if class_of(member) is type(value)]
     if len(members) != 1 or is_pydantic(type(value)):  # a model has converted its own fields
@@ -93,13 +126,13 @@ def check_bytes(hint: Any, value: Any) -> None:
     for key, part in parts.items():
         if type(part) not in (int, float, bool, type(None)):
             try:
-                check_bytes(hint_of_part(members[0], key), part)
+                _check_bytes(hint_of_part(members[0], key), part)
             except Mismatch as error:
                 raise Mismatch(error.problem, path_step(key) + error.path) from None
     if isinstance(value, Mapping) and fields_in(members[0]) is None:
         for name in value:
             try:
-                check_bytes(typing.get_args(members[0])[0], name)
+                _check_bytes(typing.get_args(members[0])[0], name)
             except Mismatch as error:
                 raise Mismatch(f"has a key that {error.problem}") from None
 
@@ -154,6 +187,7 @@ def _around_placeholders(hint: Any, value: Any, written: Any) -> Any:
         return written
     if _is_object(value):
         _require_own_class(members, value)
+        members = [member for member in members if member is type(value)] or members
     if len(members) > 1:
         return written
     if is_pydantic(hint) or is_pydantic(members[0] if members else None):
@@ -167,6 +201,12 @@ def _around_placeholders(hint: Any, value: Any, written: Any) -> Any:
     return written
 
 
+def _shape(kind: type) -> object:
+    """The fields of a class and their constraints. Classes with equal shapes accept the same JSON."""
+    constraints = {name: repr(field.metadata) for name, field in getattr(kind, "model_fields", {}).items()}
+    return fields_of(kind), constraints
+
+
 def _require_own_class(members: list[Any], value: Any) -> None:
     """Raises `Mismatch` if the annotation alone shows that an object would arrive as an instance of another class."""
     kind = _origin(type(value))
@@ -175,7 +215,7 @@ def _require_own_class(members: list[Any], value: Any) -> None:
         if classes and len(classes) == len(members) and not any(issubclass(each, dict) for each in classes):
             raise _other_class(kind, classes[0], "")
     elif getattr(getattr(kind, "__struct_config__", None), "tag", None) is None:
-        first = next(each for each in classes if fields_of(each) == fields_of(kind))
+        first = next(each for each in classes if _shape(each) == _shape(kind))
         if first is not kind:
             raise _other_class(kind, first, "")
 
@@ -246,7 +286,7 @@ def _is_confused(sent: Any, arrived: Any) -> bool:
     """Whether an enum member arrived as an unrelated one. Two copies of the same enum are interchangeable."""
     if not (isinstance(sent, Enum) and isinstance(arrived, Enum)) or type(sent) is type(arrived):
         return False
-    return str(sent.name).lower() != str(arrived.name).lower()
+    return sent.name != arrived.name and not isinstance(sent.value, str)  # equal strings have the same meaning
 
 
 def _other_class(kind: type, other: type, path: str) -> Mismatch:

@@ -154,7 +154,6 @@ class Binary(BaseModel):
 
 class CamelCase(BaseModel, serialize_by_alias=True):
     unit_count: int = Field(0, serialization_alias="unitCount")
-    state: Literal[Paid.SETTLED] = Paid.SETTLED
 
 
 def service(hint, result=None, *, participant="shop", returns=Any, done=Any):
@@ -361,7 +360,7 @@ def test_a_class_that_cannot_be_built_is_reported(caplog):
         factor: InitVar[int]
 
     service(int, done=Scaled)
-    assert "Scaled arrive as plain dicts" in caplog.text
+    assert "Scaled arrive as plain JSON" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -410,3 +409,17 @@ def test_an_implementation_keeps_the_declared_defaults_and_constraints():
     assert operations.run(None, json_of(debit(5))) == (6, "EUR")
     with pytest.raises(Refuse, match="greater than 0"):
         operations.run(None, b'{"op": "debit", "cents": -5}')
+    with pytest.raises(Refuse, match="must be an integer"):
+        operations.run(None, b'{"op": "debit", "cents": true}')
+
+
+class CrossedAliases(BaseModel, serialize_by_alias=True):
+    vendor_id: int = Field(0, validation_alias=pydantic.AliasChoices("id", "vendor"))
+    own_id: int = Field(0, serialization_alias="id")
+
+
+@pytest.mark.parametrize(
+    ("model", "value"), [(CrossedAliases, {"id": 7}), (pydantic.RootModel[pydantic.Base64Bytes], "dGVzdDEyMzQ=")]
+)
+def test_a_plain_payload_means_what_it_means_to_pydantic(model, value):
+    assert service(model)[0].run(None, json_of({"op": "echo", "value": value})) == model.model_validate(value)
