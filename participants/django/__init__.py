@@ -11,6 +11,7 @@ on_mysql       the stand-in for mysqlclient and PyMySQL
 on_sqlite      the stand-in for `sqlite3`
 async_bridge   carries the statements of an async function from Django's thread to the event loop
 atomic_blocks  notices when an `atomic` block rolls back the work of another task
+atomic_decorator  keeps `@transaction.atomic` from rolling back a whole function unnoticed
 left_work      waits for the tasks that a function leaves, and notices a missing `await`
 query_caches   defers the work of django-cachalot and django-cacheops until the commit
 tenants        runs commit hooks as the tenant of django-tenants that they belong to

@@ -9,7 +9,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, IntegrityError, connections, transaction
@@ -24,11 +24,6 @@ from .query_caches import CacheScope, full_invalidations, is_cache_hook
 from .tenants import UsedTenants, as_tenant, tenant_of
 
 _log = logging.getLogger(__name__)
-
-MARKED_FOR_ROLLBACK: Final = (
-    "failed_transaction: the function returned, but Django's transaction is marked for rollback; raise"
-    " Refuse instead of calling set_rollback(), and catch errors outside an atomic() block of their own"
-)
 
 
 class _Hook(NamedTuple):
@@ -93,7 +88,10 @@ class Loan:
             cause = wrapper.rollback_exc and self.native(wrapper.rollback_exc)
             if isinstance(cause, self._driver.native_error):
                 raise cause
-            raise Refuse(MARKED_FOR_ROLLBACK) from wrapper.rollback_exc
+            raise Refuse(
+                "failed_transaction: the function returned, but Django's transaction is marked for rollback; raise"
+                " Refuse instead of calling set_rollback(), and catch errors outside an atomic() block of their own"
+            ) from wrapper.rollback_exc
         if wrapper.savepoint_ids:
             raise Refuse("not_entered: the function entered an atomic() block and did not leave it")
         self._caches.close()

@@ -12,25 +12,24 @@ with the record that makes it take effect exactly once. See docs/DJANGO.md.
 
 import inspect
 from collections.abc import Callable
-from functools import partial, wraps
-from types import MethodType
-from typing import Any, cast
+from functools import wraps
+from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, async_to_sync, iscoroutinefunction, sync_to_async
-from django.db import DEFAULT_DB_ALIAS, connections, transaction
-from django.utils.decorators import method_decorator
+from django.db import DEFAULT_DB_ALIAS, connections
 
 from ..calls.dropped import on_dropped_coroutine
-from ..calls.outcomes import Refuse, ungrouped
+from ..calls.outcomes import ungrouped
 from ..calls.placement import in_thread
 from ..calls.sync_branch import SyncBranch
 from ..events.event import Publishes
 from ..manager import ResourceManager
 from ..operations import Operations
 from .async_bridge import AsyncBridge
+from .atomic_decorator import without_atomic
 from .databases import dsn_of, manager_of, vendor_of
 from .left_work import QueryThread, completed_on_own_loop, in_service, notice_dropped, query_tasks
-from .lending import MARKED_FOR_ROLLBACK, Loan, recovery_hooks, require_driver
+from .lending import Loan, recovery_hooks, require_driver
 
 
 class Service(Operations):
@@ -66,7 +65,7 @@ class Service(Operations):
         return recovery_hooks(self.using)
 
     def _adapted(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        function = _without_atomic(function, self.using)
+        function = without_atomic(function, self.using)
 
         @wraps(function)
         def run(branch: object, /, *arguments: Any, **options: Any) -> Any:
@@ -80,59 +79,6 @@ class Service(Operations):
             return _run(Loan(self.using, branch, None, None), call)
 
         return run if iscoroutinefunction(function) or iscoroutinefunction(inspect.unwrap(function)) else in_thread(run)
-
-
-def _without_atomic(function: Callable[..., Any], alias: str, *, is_outermost: bool = True) -> Callable[..., Any]:
-    """Removes the decorator `transaction.atomic` for the database `alias`, because the branch takes its place.
-
-    The decorator would set a savepoint. After `set_rollback(True)` or a caught error, Django would roll back to that
-    savepoint and return normally, so the branch would report success without any of its work. A decorator that retries
-    or catches errors relies on the savepoint, so an `atomic` beneath another decorator becomes `_strict_atomic`.
-    """
-    if type(function) is partial:
-        rebuilt = partial(_without_atomic(function.func, alias), *function.args, **function.keywords)
-        vars(rebuilt).update(vars(function))
-        return rebuilt
-    if isinstance(function, MethodType):
-        return MethodType(_without_atomic(function.__func__, alias), function.__self__)
-    code = getattr(function, "__code__", None)
-    if code is method_decorator(transaction.atomic)(print).__code__:
-        variables = inspect.getclosurevars(function).nonlocals
-        kept = []
-        for decorator in reversed(variables["decorators"]):
-            if not _is_atomic(decorator, alias):
-                kept.append(decorator)
-                is_outermost = False
-            elif not is_outermost:
-                kept.append(partial(_strict_atomic, alias=alias))
-        method = _without_atomic(variables["method"], alias, is_outermost=is_outermost)
-        return cast("Callable[..., Any]", method_decorator(kept)(method))
-    if code is not transaction.atomic(print).__code__:
-        return function
-    variables = inspect.getclosurevars(function).nonlocals
-    if not _is_atomic(variables.get("self"), alias):
-        return function
-    inner = _without_atomic(variables["func"], alias)
-    return inner if is_outermost else _strict_atomic(inner, alias)
-
-
-def _strict_atomic(function: Callable[..., Any], alias: str) -> Callable[..., Any]:
-    """Like the decorator `transaction.atomic`, but raises an exception instead of rolling back silently."""
-
-    @wraps(function)
-    def run(*arguments: Any, **options: Any) -> Any:
-        with transaction.atomic(alias):
-            result = function(*arguments, **options)
-            if connections[alias].needs_rollback:
-                raise connections[alias].rollback_exc or Refuse(MARKED_FOR_ROLLBACK)
-            return result
-
-    return run
-
-
-def _is_atomic(decorator: Any, alias: str) -> bool:
-    block = transaction.atomic() if decorator is transaction.atomic else decorator
-    return isinstance(block, transaction.Atomic) and (block.using or DEFAULT_DB_ALIAS) == alias and not block.durable
 
 
 def _run(loan: Loan, call: Callable[[], Any]) -> Any:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import copy
+import functools
 import itertools
 import json
 import signal
@@ -1050,11 +1051,12 @@ def test_unusable_settings_are_refused_with_the_fix(service_on, monkeypatch):
             service.manager()
 
 
-@on("sqlite")
+@on("postgres", "sqlite")
 async def test_a_retry_decorator_keeps_the_savepoint_of_the_atomic_decorator_beneath_it(box):
     orders = ["first", "second"]
 
     def retried(function):
+        @functools.wraps(function)
         def wrapper(branch):
             try:
                 return function(branch)
@@ -1079,7 +1081,22 @@ async def test_a_retry_decorator_keeps_the_savepoint_of_the_atomic_decorator_ben
         def give_up_too(self, branch) -> None:
             transaction.set_rollback(True, box.alias)
 
-    for method in (Seats().give_up, Seats().give_up_too):
-        assert (await box.step(method)).reason.startswith("failed_transaction")
+    @retried
+    @retried
+    @transaction.atomic(box.alias)
+    def plain(branch) -> None:
+        transaction.set_rollback(True, box.alias)
+
+    @retried
+    @transaction.atomic(box.alias)
+    def book_again(branch) -> None:
+        box.tickets.create(show_id=1, order=orders.pop(0))
+        if orders:
+            raise ConnectionError
+
+    for function in (Seats().give_up, Seats().give_up_too, plain):
+        assert (await box.step(function)).reason.startswith("failed_transaction")
     assert isinstance(await box.step(Seats().book), Done)
-    assert box.orders() == ["second"]
+    orders += ["third", "twice"]
+    assert isinstance(await box.step(book_again), Done)
+    assert box.orders() == ["second", "twice"]
