@@ -151,10 +151,10 @@ CREDENTIALS: Final[Shape] = {
     "needs_reload": [printable],
     "needs_restart": [printable],
     "client_cas": [printable],
-    "node_cas": [printable],
+    "node_cas?": [printable],
     "edited_settings": [lambda value: isinstance(value, str)],
     "config_error": lambda value: value is None or isinstance(value, str),
-    "certificate_error": lambda value: value is None or isinstance(value, str),
+    "certificate_error?": lambda value: value is None or isinstance(value, str),
     "missing_files": [lambda value: isinstance(value, str)],
 }
 PARTICIPANTS: Final[Shape] = {

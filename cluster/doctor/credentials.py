@@ -153,7 +153,7 @@ def _next_start(where: str, loaded: Mapping[str, Any]) -> Iterable[Finding]:
 
 
 def _node_authorities(loaded: Loaded) -> Iterable[Finding]:
-    trusted = {node: ", ".join(each["node_cas"]) or "none" for node, each in loaded.items()}
+    trusted = {node: ", ".join(each["node_cas"]) or "none" for node, each in loaded.items() if "node_cas" in each}
     if len(set(trusted.values())) > 1:
         yield finding(
             "cluster",

@@ -9,7 +9,10 @@ def written_type(member: Any) -> Any:
     """A `RootModel` of bytes is written as base64, which Pydantic would take for the bytes themselves."""
     if getattr(member, "__pydantic_root_model__", False):
         root = member.model_fields["root"]
-        if root.annotation in (bytes, list[bytes]) and not root.metadata:
+        hooks = member.__pydantic_decorators__
+        has_validators = root.metadata or hooks.field_validators or hooks.model_validators
+        decodes_itself = has_validators or "val_json_bytes" in member.model_config
+        if root.annotation in (bytes, list[bytes]) and not decodes_itself:
             return root.annotation
     return member
 

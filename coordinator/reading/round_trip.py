@@ -82,6 +82,8 @@ def check_bytes(hint: Any, value: Any) -> None:
 def _has_bytes(value: Any) -> bool:
     if isinstance(value, _BYTES):
         return True
+    if is_pydantic(type(value)):  # it has converted its own fields, and an excluded one may form a cycle
+        return False
     if isinstance(value, Mapping):
         parts = [*value, *value.values()]
     elif isinstance(value, (set, frozenset, *_SEQUENCES)):
@@ -286,7 +288,8 @@ def _is_confused(sent: Any, arrived: Any) -> bool:
     """Whether an enum member arrived as an unrelated one. Two copies of the same enum are interchangeable."""
     if not (isinstance(sent, Enum) and isinstance(arrived, Enum)) or type(sent) is type(arrived):
         return False
-    return sent.name != arrived.name and not isinstance(sent.value, str)  # equal strings have the same meaning
+    has_same_name = str(sent.name).lower() == str(arrived.name).lower()
+    return not has_same_name and not isinstance(sent.value, str)  # equal strings have the same meaning
 
 
 def _other_class(kind: type, other: type, path: str) -> Mismatch:

@@ -413,13 +413,27 @@ def test_an_implementation_keeps_the_declared_defaults_and_constraints():
         operations.run(None, b'{"op": "debit", "cents": true}')
 
 
+class Hex(pydantic.RootModel[bytes], val_json_bytes="hex"):
+    pass
+
+
 class CrossedAliases(BaseModel, serialize_by_alias=True):
     vendor_id: int = Field(0, validation_alias=pydantic.AliasChoices("id", "vendor"))
     own_id: int = Field(0, serialization_alias="id")
 
 
 @pytest.mark.parametrize(
-    ("model", "value"), [(CrossedAliases, {"id": 7}), (pydantic.RootModel[pydantic.Base64Bytes], "dGVzdDEyMzQ=")]
+    ("model", "value"),
+    [(Hex, "deadbeef"), (CrossedAliases, {"id": 7}), (pydantic.RootModel[pydantic.Base64Bytes], "dGVzdDEyMzQ=")],
 )
 def test_a_plain_payload_means_what_it_means_to_pydantic(model, value):
     assert service(model)[0].run(None, json_of({"op": "echo", "value": value})) == model.model_validate(value)
+
+
+def test_a_model_may_have_an_excluded_reference_to_itself():
+    class Folder(BaseModel):
+        parent: Any = Field(None, exclude=True)
+
+    root = Folder()
+    root.parent = root
+    assert arrived(dict[str, Any], {"root": root}) == {"root": {}}
