@@ -4,6 +4,7 @@ import asyncio
 import errno
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -13,6 +14,7 @@ from outlast.coordinator.protocol.messages import Done
 
 from ..manager import BranchId
 from ..operations import After, Operations, Refuse
+from ..records.vfs import connect
 from ..sandbox import Changes, Row, Sandbox
 from .locks import Locks
 from .outbox import SCHEMA
@@ -36,11 +38,12 @@ class SqliteSandbox(Sandbox):
         super().__init__(operations)
         self._db = apsw.Connection("")  # in memory, or in a temporary file if it is large
         if path.exists():
-            source = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)
-            source.pragma("schema_version")  # fails if the file is not a database; the backup would not
-            with self._db.backup("main", source, "main") as copy:
-                copy.step()
-            source.close()
+            # Closing an ordinary connection would release the locks that the application holds on the file.
+            with closing(connect(path)) as source:
+                source.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # the original must stay unchanged
+                source.pragma("schema_version")  # fails if the file is not a database; the backup would not
+                with self._db.backup("main", source, "main") as copy:
+                    copy.step()
         elif not first_schema:
             raise FileNotFoundError(errno.ENOENT, "there is no such database, and no schema for it", str(path))
         locks = Locks(self._db)

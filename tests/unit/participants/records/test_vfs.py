@@ -14,9 +14,11 @@ from pathlib import Path
 import apsw
 import pytest
 
+from outlast import Operations
 from outlast.participants.records.file import RecordFile
 from outlast.participants.records.vfs import connect
 from outlast.participants.records.vfs.descriptors import OpenFile
+from outlast.testing import trial
 
 COUNT = "SELECT count(*) FROM thing"
 ADD = "INSERT INTO thing VALUES (zeroblob(100))"
@@ -362,3 +364,16 @@ def test_process_can_exit_with_an_open_connection(path):
     assert (ended.returncode, ended.stderr) == (0, b"")
     with closing(connect(path)) as db:
         assert count(db) == 1
+
+
+def test_a_trial_keeps_the_locks_of_the_applications_connection(tmp_path):
+    path = tmp_path / "app.db"
+    with closing(with_sqlite3(path)) as application:
+        application.executescript("PRAGMA journal_mode = WAL; CREATE TABLE thing(content)")
+        with trial(path, Operations()) as copy:
+            assert copy.rows(COUNT) == [(0,)]
+        # A connection that finds no other lock deletes the write-ahead log when it closes.
+        for expected in (0, 1):
+            with closing(connect(path)) as participant:
+                assert participant.execute(COUNT).get == expected
+            application.execute(ADD)
