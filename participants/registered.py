@@ -10,8 +10,9 @@ from typing import Any, Final
 
 from outlast.coordinator.client.interface import Declaration
 from outlast.coordinator.reading.annotations import bare_types, class_of, is_pydantic_field, with_constraints_of
-from outlast.coordinator.reading.conversion import Converter, Mismatch, describe
+from outlast.coordinator.reading.conversion import Converter, describe
 from outlast.coordinator.reading.json_text import Malformed
+from outlast.coordinator.reading.mismatch import Mismatch
 from outlast.coordinator.reading.round_trip import builds_objects, check_bytes, check_result
 
 from .calls.call import Call

@@ -18,7 +18,8 @@ from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Any, Generic, ParamSpec, TypeVar, overload
 
-from ..reading.conversion import Converter, Mismatch
+from ..reading.conversion import Converter
+from ..reading.mismatch import Mismatch
 from ..reading.round_trip import written_argument
 from .results import TypedBranch
 

@@ -11,8 +11,9 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from ..protocol.transaction import Decision, State
-from ..reading.conversion import Converter, Mismatch
+from ..reading.conversion import Converter
 from ..reading.json_text import Encodable
+from ..reading.mismatch import Mismatch
 from .errors import TransactionAborted
 
 if TYPE_CHECKING:

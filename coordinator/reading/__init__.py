@@ -9,6 +9,9 @@ pem             explains common mistakes in certificate and key files
 json_text       JSON, without rounding numbers
 annotations     the members of unions, and the fields of classes
 conversion      converts JSON values to annotated types
+scalars         converts numbers, durations, bytes and enum members
+parts           walks the fields and items of a value, and assembles objects
+mismatch        the error that conversion raises
 converted_keys  the dict that conversion returns if it has changed the keys
 pydantic_output turns what a Pydantic model writes into input that it accepts
 table_models    special cases for SQLModel's table classes

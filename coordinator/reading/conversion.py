@@ -12,10 +12,8 @@ import inspect
 import logging
 import re
 import typing
-from base64 import b64decode
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
-from datetime import timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache, partial
@@ -25,8 +23,11 @@ import msgspec
 
 from .annotations import alternatives, bare_types, class_of, fields_in, fits_tags, is_pydantic
 from .converted_keys import ConvertedKeys
-from .json_text import ADDRESS_TYPES, ExactFloat, json_of, json_plain, json_value, whole
+from .json_text import ADDRESS_TYPES, ExactFloat, json_plain
+from .mismatch import Mismatch, path_step
+from .parts import map_parts, unvalidated_instance
 from .pydantic_output import without_computed_fields, without_serialization_aliases, written_type
+from .scalars import NUMBERS, NotADecimal, enum_member, restored_scalar, translated_scalar
 from .table_models import is_table_model
 
 _log = logging.getLogger(__name__)
@@ -44,23 +45,8 @@ _PLAIN: Final[Mapping[Any, tuple[str, tuple[type, ...]]]] = {
 }
 """The annotations that need no library: their names in messages, and the types of value that they accept unchanged."""
 
-_DECIMAL: Final = re.compile(r"-?[0-9]{1,1000}(\.[0-9]{1,1000})?([eE][+-]?[0-9]{1,3})?")
-"""The digits and the exponent are bounded, so that the number can be written out in full."""
-
-_WRITTEN_DECIMAL: Final = re.compile(r"-?(0|[1-9][0-9]{0,99})(\.[0-9]{1,100})?")
-"""How `json_of` writes a Decimal. A code such as "007" is not one."""
-
-_DURATION: Final = re.compile(r"(-?)([0-9]{2,11}):([0-5][0-9]):([0-5][0-9])(?:\.([0-9]{1,6}))?")
 _PLACE: Final = re.compile(r"(.*) - at `\$(.*)`", re.DOTALL)
 """How msgspec's messages say where a value is wrong."""
-
-
-class Mismatch(ValueError):
-    """A value contradicts its annotation. problem: such as "must be a string". path: such as `.lines[0].sku`."""
-
-    def __init__(self, problem: str, path: str = "") -> None:
-        super().__init__(problem, path)
-        self.problem, self.path = problem, path
 
 
 class Converter:
@@ -96,7 +82,7 @@ class Converter:
         elif kind in _PLAIN:
             self.unchanged.update(_PLAIN[kind][1])
             if kind in (Decimal, int):  # 2.0 becomes a Decimal rather than an int
-                self._conversions.insert(0 if kind is Decimal else len(self._conversions), (kind, _NUMBERS[kind]))
+                self._conversions.insert(0 if kind is Decimal else len(self._conversions), (kind, NUMBERS[kind]))
             return
         else:
             try:
@@ -164,20 +150,6 @@ def _unknown_fields(hint: Any, value: dict[str, Any]) -> int:
 # A conversion returns `NotImplemented` for a value of another JSON type, which another member of a union may accept.
 
 
-def _decimal(value: object) -> Any:
-    if type(value) in (int, float, ExactFloat, str) and _DECIMAL.fullmatch(text := str(value)):
-        return Decimal(text)
-    return NotImplemented
-
-
-def _integer(value: object) -> Any:
-    number = whole(value)
-    return NotImplemented if number is None else number
-
-
-_NUMBERS: Final[Mapping[Any, Callable[[Any], Any]]] = {Decimal: _decimal, int: _integer}
-
-
 def _list(items: Converter, value: Any) -> Any:
     if type(value) is not list:
         return NotImplemented
@@ -220,20 +192,15 @@ def _part(converter: Converter, value: Any, key: str | int) -> Any:
         raise Mismatch(mismatch.problem, path_step(key) + mismatch.path) from None
 
 
-def path_step(key: str | int) -> str:
-    """A field or an index as part of the path of a `Mismatch`."""
-    return f"[{key}]" if isinstance(key, int) else f".{key:.60}"
-
-
 # ------------------------------------------------------------------------------------------------ the libraries
 
 
 def _with_msgspec(hint: Any) -> Callable[[Any], Any]:
     is_enum = isinstance(hint, type) and issubclass(hint, Enum)
     if is_enum and {type(member.value) for member in hint} not in ({str}, {int}):
-        return partial(_member, hint)  # msgspec supports no other values, such as Decimals
+        return partial(enum_member, hint)  # msgspec supports no other values, such as Decimals
     if typing.get_origin(hint) is Literal and any(isinstance(each, Enum) for each in typing.get_args(hint)):
-        return partial(_member, typing.get_args(hint))
+        return partial(enum_member, typing.get_args(hint))
     try:
         described = msgspec.inspect.type_info(hint)
         msgspec.json.Decoder(hint)  # raises TypeError for a union whose members it cannot tell apart
@@ -246,11 +213,6 @@ def _with_msgspec(hint: Any) -> Callable[[Any], Any]:
     if isinstance(described, msgspec.inspect.CustomType) and described.cls not in ADDRESS_TYPES:
         raise TypeError("use a dataclass, a Pydantic model, a msgspec struct or a TypedDict")
     return partial(_by_msgspec, hint)
-
-
-def _member(members: Iterable[Any], value: Any) -> Any:
-    text = json_plain(value)
-    return next((member for member in members if json_of(member) == text), NotImplemented)
 
 
 _being_inspected: Final[ContextVar[frozenset[type]]] = ContextVar("outlast_being_inspected", default=frozenset())
@@ -274,7 +236,7 @@ def _field_by_field(kind: type, value: Any) -> Any:
     if type(value) is not dict:
         return NotImplemented
     converters = _field_converters(kind)
-    instance = _instance(
+    instance = unvalidated_instance(
         kind, {name: _part(converters[name], value[name], name) for name in converters if name in value}
     )
     for field in dataclasses.fields(kind):
@@ -293,7 +255,7 @@ def _by_msgspec(hint: Any, value: Any) -> Any:
         converted = msgspec.convert(_translated(hint, value, False), hint, dec_hook=_other_class, str_keys=True)
     except msgspec.ValidationError as error:
         problem, path = found.groups() if (found := _PLACE.fullmatch(str(error))) else (str(error), "")
-        problem = problem.replace(f"`{_NotADecimal.__name__}`", "a value that is not a finite number")
+        problem = problem.replace(f"`{NotADecimal.__name__}`", "a value that is not a finite number")
         raise Mismatch(f"is invalid: {problem}", path) from error
     except Mismatch:
         raise
@@ -376,10 +338,6 @@ def _by_pydantic(validate: Callable[[Any], Any], value: Any) -> Any:
         raise Mismatch(f"is invalid: {type(error).__name__}: {error}") from error
 
 
-class _NotADecimal:
-    """Replaces a string such as "NaN", which msgspec would accept, so that msgspec reports the field."""
-
-
 def _translated(hint: Any, value: Any, for_pydantic: bool) -> Any:
     """Replaces the parts of `value` that the library would reject or misread. Validation is left to the library.
 
@@ -397,30 +355,16 @@ def _translated(hint: Any, value: Any, for_pydantic: bool) -> Any:
         classes = [member for member in members if member is not type(None)]
         if for_pydantic and len(classes) == 1 and is_table_model(classes[0]):
             # Not validated, because the class's own constructor accepts unset keys and runs no validators.
-            return _map_parts(classes[0], value, _restored)
+            return map_parts(classes[0], value, _restored)
         for member in members:
             if for_pydantic or not is_pydantic(member):  # `_other_class` translates a model inside a dataclass
-                value = _map_parts(member, value, partial(_translated, for_pydantic=for_pydantic))
+                value = map_parts(member, value, partial(_translated, for_pydantic=for_pydantic))
         if for_pydantic and type(value) is dict:
             value = without_computed_fields(members, value)
             if len(classes) == 1:
                 value = without_serialization_aliases(classes[0], value)
-    elif type(value) in (float, ExactFloat):
-        if float in members:
-            return float(value)
-        for kind in (Decimal, int):
-            if kind in members and (number := _NUMBERS[kind](value)) is not NotImplemented:
-                return number
-    elif type(value) is str and str not in members:
-        if timedelta in members and (found := _DURATION.fullmatch(value)):
-            sign, hours, minutes, seconds, fraction = found.groups("")
-            duration = timedelta(hours=int(hours), minutes=int(minutes), seconds=int(seconds))
-            return (duration + timedelta(microseconds=int(fraction.ljust(6, "0")))) * (-1 if sign else 1)
-        if for_pydantic and bytes in members:
-            return b64decode(value, validate=True)
-        if not for_pydantic and Decimal in members and not _DECIMAL.fullmatch(value):
-            return _NotADecimal()
-    return value
+        return value
+    return translated_scalar(members, value, for_pydantic=for_pydantic)
 
 
 _constrained_converters: Final[dict[int, tuple[Any, Converter]]] = {}
@@ -444,32 +388,6 @@ def _constrained_converter(hint: Any) -> Converter | None:
     return _constrained_converters[id(hint)][1]
 
 
-def _map_parts(hint: Any, value: Any, function: Callable[[Any, Any], Any]) -> Any:
-    """Applies `function` to the annotation and the value of each field or item. `value` is a list or a dict."""
-    kind, parts = class_of(hint), typing.get_args(hint)
-    is_collection = isinstance(kind, type) and issubclass(kind, Collection) and parts
-    if (fields := fields_in(hint)) is not None:
-        hints = {key: field.hint for field in fields.values() for key in (field.key, *field.aliases)}
-    elif not (is_collection and issubclass(kind, Mapping) == isinstance(value, dict)):
-        return value
-    elif kind is tuple and parts[-1] is not ...:
-        hints = dict(enumerate(parts))
-    elif isinstance(value, dict):
-        hints = dict.fromkeys(value, parts[-1])
-    else:
-        hints = dict.fromkeys(range(len(value)), parts[0])
-
-    def mapped(key: str | int, part: Any) -> Any:
-        try:
-            return function(hints[key], part) if key in hints else part
-        except Mismatch as mismatch:
-            raise Mismatch(mismatch.problem, path_step(key) + mismatch.path) from None
-
-    if isinstance(value, dict):
-        return {key: mapped(key, each) for key, each in value.items()}
-    return [mapped(index, each) for index, each in enumerate(value)]
-
-
 # ------------------------------------------------------------------------------------------------ restoring
 
 
@@ -485,18 +403,11 @@ def _unvalidated(hint: Any, value: Any) -> Any:
     members = bare_types(hint)
     if members != alternatives(hint):  # perhaps only a constraint is violated
         return _restored(typing.Union[members], value)  # noqa: UP007  # the members are not known statically
-    if type(value) is str and _WRITTEN_DECIMAL.fullmatch(value):
-        # The sender had a Decimal where it declared another number, as drivers return for the SUM of integers.
-        number = Decimal(value)
-        if int in members and number == int(number):
-            return int(number)
-        if float in members:
-            return json_value(value)
-        if int in members:
-            return number
-    for member in members if type(value) in (list, dict) else ():
+    if type(value) not in (list, dict):
+        return restored_scalar(members, value)
+    for member in members:
         kind, fields = class_of(member), fields_in(member)
-        parts = _map_parts(member, value, _restored)
+        parts = map_parts(member, value, _restored)
         if fields is None and parts is not value:
             return parts
         by_key = parts if isinstance(parts, dict) else dict(enumerate(parts))
@@ -508,23 +419,7 @@ def _unvalidated(hint: Any, value: Any) -> Any:
         }
         if given:
             try:
-                return _instance(kind, given)
+                return unvalidated_instance(kind, given)
             except Exception:  # noqa: BLE001
                 _log.exception("cannot build %s; using its JSON value", kind.__name__)
     return value
-
-
-def _instance(kind: Any, given: dict[str, Any]) -> Any:
-    if hasattr(kind, "model_construct") and not is_table_model(kind):
-        return kind.model_construct(**given)
-    if not dataclasses.is_dataclass(kind):
-        return kind(**given)
-    instance: object = object.__new__(typing.cast("type", kind))  # `__post_init__` may be what rejects the value
-    for field in dataclasses.fields(kind):
-        if field.name in given:
-            object.__setattr__(instance, field.name, given[field.name])
-        elif field.default is not dataclasses.MISSING:
-            object.__setattr__(instance, field.name, field.default)
-        elif field.default_factory is not dataclasses.MISSING:
-            object.__setattr__(instance, field.name, field.default_factory())
-    return instance

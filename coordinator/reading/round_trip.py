@@ -15,8 +15,9 @@ from typing import Any, Final, Literal
 from uuid import UUID
 
 from .annotations import bare_types, class_of, fields_in, fields_of, hint_of_part, is_pydantic
-from .conversion import Converter, Mismatch, path_step
+from .conversion import Converter
 from .json_text import json_of, json_value
+from .mismatch import Mismatch, path_step
 from .references import MARK, may_refer
 from .table_models import is_table_model, unsaved_relationship
 

@@ -8,8 +8,9 @@ from pydantic import BaseModel, field_validator
 from sqlalchemy.orm.exc import DetachedInstanceError
 from sqlmodel import Field, Relationship, Session, SQLModel, create_engine
 
-from outlast.coordinator.reading.conversion import Converter, Mismatch
+from outlast.coordinator.reading.conversion import Converter
 from outlast.coordinator.reading.json_text import json_of, json_value
+from outlast.coordinator.reading.mismatch import Mismatch
 from outlast.coordinator.reading.round_trip import written_argument
 
 
