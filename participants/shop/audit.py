@@ -12,9 +12,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
-import apsw
-
 from ..records.branch_tables import Records
+from ..records.vfs import connect
 from . import inventory, orders, payments, unfinished
 from .on_server import NEWER
 from .places import dsn_of
@@ -233,7 +232,7 @@ def _read_file(path: Path, queries: Mapping[str, str]) -> tuple[list[str], dict[
     if not path.exists():
         raise FileNotFoundError(f"{path} is missing: the directory holds no shop, or the shop was never started")
     # Not read-only: after a crash, the first connection recovers the write-ahead log.
-    connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
+    connection = connect(path)
     try:
         connection.set_busy_timeout(_BUSY_MS)
         connection.execute("BEGIN")

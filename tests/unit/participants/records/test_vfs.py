@@ -18,6 +18,9 @@ from outlast import Operations
 from outlast.participants.records.file import RecordFile
 from outlast.participants.records.vfs import connect
 from outlast.participants.records.vfs.descriptors import OpenFile
+from outlast.participants.shop import inventory
+from outlast.participants.shop.__main__ import seed_shop
+from outlast.participants.shop.audit import audit
 from outlast.testing import trial
 
 COUNT = "SELECT count(*) FROM thing"
@@ -377,3 +380,14 @@ def test_a_trial_keeps_the_locks_of_the_applications_connection(tmp_path):
             with closing(connect(path)) as participant:
                 assert participant.execute(COUNT).get == expected
             application.execute(ADD)
+
+
+def test_an_audit_of_the_shop_keeps_the_locks_of_the_applications_connection(tmp_path):
+    seed_shop(tmp_path, skus=1, stock=5, accounts=1, balance_cents=5)
+    path = tmp_path / inventory.DATABASE
+    with closing(with_sqlite3(path)) as application:
+        application.executescript("PRAGMA journal_mode = WAL; CREATE TABLE thing(content)")
+        assert audit(tmp_path).stock_available == 5
+        application.execute(ADD)
+        with closing(connect(path)) as participant:
+            assert count(participant) == 1
