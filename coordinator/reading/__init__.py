@@ -10,6 +10,7 @@ json_text       JSON, without rounding numbers
 annotations     the members of unions, and the fields of classes
 conversion      converts JSON values to annotated types
 scalars         converts numbers, durations, bytes and enum members
+containers      converts lists and dicts item by item
 parts           walks the fields and items of a value, and assembles objects
 mismatch        the error that conversion raises
 converted_keys  the dict that conversion returns if it has changed the keys

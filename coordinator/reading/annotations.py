@@ -1,11 +1,12 @@
 """Inspects type annotations: the members of a union, and the fields of a class as they appear in JSON."""
 
 import dataclasses
+import inspect
 import sys
 import types
 import typing
 from collections.abc import Mapping
-from functools import cache
+from functools import cache, lru_cache
 from importlib.util import find_spec
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -101,9 +102,72 @@ def fields_of(kind: type) -> Mapping[str, Field] | None:
 
 
 def fields_in(hint: Any) -> Mapping[str, Field] | None:
-    """`fields_of` for any annotation."""
+    """`fields_of` for any annotation. In `Page[Decimal]`, a field of type `list[T]` has the type `list[Decimal]`."""
     kind = class_of(hint)
-    return fields_of(kind) if isinstance(kind, type) else None
+    if not isinstance(kind, type) or (fields := fields_of(kind)) is None:
+        return None
+    # A Pydantic model has already replaced its type variables.
+    if typing.Generic not in kind.__mro__ or hasattr(kind, "model_fields") or not is_hashable(hint):
+        return fields
+    return _generic_fields(hint)
+
+
+def is_hashable(hint: Any) -> bool:
+    """Whether an annotation can be the key of a cache. The metadata in `Annotated` may be a list or a dict."""
+    try:
+        hash(hint)
+    except TypeError:
+        return False
+    return True
+
+
+@cache
+def _generic_fields(hint: Any) -> Mapping[str, Field]:
+    kind, arguments = class_of(hint), _type_arguments(hint)
+    fields = {}
+    for name, field in (fields_of(kind) or {}).items():
+        owner = next((base for base in kind.__mro__ if name in inspect.get_annotations(base)), kind)
+        fields[name] = field._replace(hint=_substituted(field.hint, arguments.get(owner, {})))
+    return fields
+
+
+def _type_arguments(hint: Any) -> dict[type, dict[Any, Any]]:
+    """The values of the type variables of a class and of each of its bases, which may all use the same variable."""
+    kind = class_of(hint)
+    own = dict(zip(getattr(kind, "__parameters__", ()), typing.get_args(hint), strict=False))
+    found = {kind: own}
+    for base in vars(kind).get("__orig_bases__", kind.__bases__):
+        if typing.Generic in getattr(class_of(base), "__mro__", ())[1:] and class_of(base) is not typing.Protocol:
+            found = _type_arguments(_substituted(base, own)) | found
+    return found
+
+
+def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:
+    if isinstance(hint, typing.TypeVar):
+        return arguments.get(hint, hint)
+    variables = getattr(hint, "__parameters__", ()) if typing.get_origin(hint) else ()
+    if not variables or not all(isinstance(each, typing.TypeVar) for each in variables):
+        return hint
+    return hint[tuple(arguments.get(each, each) for each in variables)]
+
+
+def unions_in(hint: Any) -> tuple[tuple[Any, ...], ...]:
+    """The `bare_types` of an annotation, and those of its fields and items at every depth."""
+    return _unions_in(hint) if is_hashable(hint) else _unions_in.__wrapped__(hint)
+
+
+@lru_cache(maxsize=1024)
+def _unions_in(hint: Any) -> tuple[tuple[Any, ...], ...]:
+    seen: dict[int, Any] = {}  # by identity, because annotations may be recursive and unhashable
+    waiting = [hint]
+    while waiting:
+        if id(each := waiting.pop()) not in seen:
+            seen[id(each)] = each
+            for member in bare_types(each):
+                # The arguments stand for the type variables, so the fields need no substitution.
+                fields = fields_in(class_of(member)) or {}
+                waiting += [*typing.get_args(member), *(field.hint for field in fields.values())]
+    return tuple(map(bare_types, seen.values()))
 
 
 def hint_of_part(hint: Any, key: str | int) -> Any:

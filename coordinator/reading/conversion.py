@@ -12,7 +12,19 @@ import inspect
 import logging
 import re
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import (
+    Callable,
+    Collection,
+    Iterable,
+    Mapping,
+    MutableMapping,
+    MutableSequence,
+    MutableSet,
+    Sequence,
+)
+from collections.abc import (
+    Set as AbstractSet,
+)
 from contextvars import ContextVar
 from decimal import Decimal
 from enum import Enum
@@ -22,7 +34,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from .annotations import alternatives, bare_types, class_of, fields_in, fits_tags, is_pydantic
-from .converted_keys import ConvertedKeys
+from .containers import convert_collection, convert_dict, convert_iterable, convert_list, convert_part, convert_tuple
 from .json_text import ADDRESS_TYPES, ExactFloat, json_plain
 from .mismatch import Mismatch, path_step
 from .parts import map_parts, unvalidated_instance
@@ -76,9 +88,9 @@ class Converter:
             return
         kind, parts = Any if hint is object else class_of(hint), typing.get_args(hint)
         if kind is list and parts not in ((), (Any,)):
-            conversion: Callable[[Any], Any] = partial(_list, Converter(parts[0], lenient=True))
+            conversion: Callable[[Any], Any] = partial(convert_list, Converter(parts[0], lenient=True))
         elif kind is dict and len(parts) == 2 and parts not in ((str, Any), (Any, Any)):
-            conversion = partial(_dict, *(Converter(part, lenient=True) for part in parts))
+            conversion = partial(convert_dict, *(Converter(part, lenient=True) for part in parts))
         elif kind in _PLAIN:
             self.unchanged.update(_PLAIN[kind][1])
             if kind in (Decimal, int):  # 2.0 becomes a Decimal rather than an int
@@ -147,51 +159,6 @@ def _unknown_fields(hint: Any, value: dict[str, Any]) -> int:
     return 0 if fields is None else len(value.keys() - {field.key for field in fields.values()})
 
 
-# A conversion returns `NotImplemented` for a value of another JSON type, which another member of a union may accept.
-
-
-def _list(items: Converter, value: Any) -> Any:
-    if type(value) is not list:
-        return NotImplemented
-    if items.unchanged.issuperset(map(type, value)):
-        return value
-    return [_part(items, each, index) for index, each in enumerate(value)]
-
-
-def _dict(keys: Converter, items: Converter, value: Any) -> Any:
-    if type(value) is not dict:
-        return NotImplemented
-    if str in keys.unchanged and items.unchanged.issuperset(map(type, value.values())):
-        return value
-    aliases = {name: _key(keys, name) for name in value}
-    converted = {key: _part(items, value[name], name) for name, key in aliases.items()}
-    if len(converted) < len(value):
-        raise Mismatch("has two keys that are different spellings of the same value")
-    if converted.keys() == value.keys():
-        return converted
-    with_aliases = ConvertedKeys(converted)
-    with_aliases.aliases = aliases
-    return with_aliases
-
-
-def _key(keys: Converter, key: str) -> Any:
-    """Converts the name of a field, which is a string even if the key was a number."""
-    try:
-        return keys.convert(key)
-    except Mismatch as mismatch:
-        try:
-            return keys.convert(msgspec.json.decode(key))
-        except (msgspec.DecodeError, ValueError):
-            raise Mismatch(f"has the key {key!r:.60}, which {mismatch.problem}") from None
-
-
-def _part(converter: Converter, value: Any, key: str | int) -> Any:
-    try:
-        return converter.convert(value)
-    except Mismatch as mismatch:
-        raise Mismatch(mismatch.problem, path_step(key) + mismatch.path) from None
-
-
 # ------------------------------------------------------------------------------------------------ the libraries
 
 
@@ -205,40 +172,94 @@ def _with_msgspec(hint: Any) -> Callable[[Any], Any]:
         described = msgspec.inspect.type_info(hint)
         msgspec.json.Decoder(hint)  # raises TypeError for a union whose members it cannot tell apart
     except TypeError:
-        if not (isinstance(hint, type) and dataclasses.is_dataclass(hint)):
+        if (conversion := _part_by_part(hint)) is None:
             raise
-        if hint not in _being_inspected.get():
-            _field_converters(hint)
-        return partial(_field_by_field, hint)
+        return conversion
+    if class_of(hint) is Iterable and typing.get_args(hint):
+        return partial(convert_iterable, Converter(typing.get_args(hint)[0]))
     if isinstance(described, msgspec.inspect.CustomType) and described.cls not in ADDRESS_TYPES:
         raise TypeError("use a dataclass, a Pydantic model, a msgspec struct or a TypedDict")
     return partial(_by_msgspec, hint)
 
+
+def _part_by_part(hint: Any) -> Callable[[Any], Any] | None:
+    """The conversion for a class or container with a part that msgspec does not support, such as a union of classes."""
+    kind, parts = class_of(hint), typing.get_args(hint)
+    if fields_in(hint) is not None and not issubclass(kind, msgspec.Struct):
+        if kind not in _being_inspected.get():
+            _field_converters(hint)
+        if dataclasses.is_dataclass(kind):
+            return partial(_dataclass, hint)
+        return partial(_typed_dict if issubclass(kind, dict) else _named_tuple, hint)
+    if kind is tuple and parts[-1] is not ...:
+        return partial(convert_tuple, [Converter(part) for part in parts])
+    if kind in (Mapping, MutableMapping):
+        return partial(convert_dict, *map(Converter, parts))
+    if kind in _COLLECTIONS:
+        return partial(convert_collection, _COLLECTIONS[kind], Converter(parts[0]))
+    return None
+
+
+_COLLECTIONS: Final[Mapping[Any, type]] = {
+    tuple: tuple,
+    frozenset: frozenset,
+    **dict.fromkeys((set, AbstractSet, MutableSet), set),
+    **dict.fromkeys((Sequence, MutableSequence, Collection), list),
+}
+"""The class that is built for each annotation, as msgspec chooses it."""
 
 _being_inspected: Final[ContextVar[frozenset[type]]] = ContextVar("outlast_being_inspected", default=frozenset())
 """Stops the recursion for a class that contains itself."""
 
 
 @cache
-def _field_converters(kind: type) -> Mapping[str, Converter]:
-    """The converters for the fields of a dataclass. Raises `TypeError` or `NameError` if a field has none."""
+def _field_converters(hint: Any) -> Mapping[str, Converter]:
+    """The converters for the fields of a class. Raises `TypeError` or `NameError` if a field has none."""
+    kind = class_of(hint)
     if any(isinstance(each, dataclasses.InitVar) for each in typing.get_type_hints(kind).values()):
         raise TypeError("the value of an InitVar is not stored, so it cannot be sent")
     token = _being_inspected.set(_being_inspected.get() | {kind})
     try:
-        return {name: Converter(field.hint) for name, field in (fields_in(kind) or {}).items()}
+        return {name: Converter(_unqualified(field.hint)) for name, field in (fields_in(hint) or {}).items()}
     finally:
         _being_inspected.reset(token)
 
 
-def _field_by_field(kind: type, value: Any) -> Any:
-    """Builds a dataclass that msgspec does not support, such as one that has a union of dataclasses as a field."""
+def _unqualified(hint: Any) -> Any:
+    return typing.get_args(hint)[0] if typing.get_origin(hint) in (typing.Required, typing.NotRequired) else hint
+
+
+def _fields(hint: Any, value: dict[str, Any]) -> dict[str, Any]:
+    return {
+        name: convert_part(each, value[name], name) for name, each in _field_converters(hint).items() if name in value
+    }
+
+
+def _named_tuple(hint: Any, value: Any) -> Any:
+    if type(value) is not list:
+        return NotImplemented
+    kind, items = class_of(hint), [*_field_converters(hint).values()]
+    required = len(items) - len(kind._field_defaults)
+    return kind(*convert_tuple(items[: max(required, len(value))], value))
+
+
+def _typed_dict(hint: Any, value: Any) -> Any:
     if type(value) is not dict:
         return NotImplemented
-    converters = _field_converters(kind)
-    instance = unvalidated_instance(
-        kind, {name: _part(converters[name], value[name], name) for name in converters if name in value}
-    )
+    for name, field in (fields_in(hint) or {}).items():
+        # With postponed annotations, `__required_keys__` does not know the qualifiers.
+        qualifier = typing.get_origin(field.hint)
+        is_required = qualifier is typing.Required or name in class_of(hint).__required_keys__
+        if is_required and qualifier is not typing.NotRequired and name not in value:
+            raise Mismatch("is missing", path_step(name))
+    return value | _fields(hint, value)
+
+
+def _dataclass(hint: Any, value: Any) -> Any:
+    if type(value) is not dict:
+        return NotImplemented
+    kind = class_of(hint)
+    instance = unvalidated_instance(kind, _fields(hint, value))
     for field in dataclasses.fields(kind):
         if field.init and not hasattr(instance, field.name):
             raise Mismatch("is missing", path_step(field.name))
@@ -341,7 +362,8 @@ def _by_pydantic(validate: Callable[[Any], Any], value: Any) -> Any:
 def _translated(hint: Any, value: Any, for_pydantic: bool) -> Any:
     """Replaces the parts of `value` that the library would reject or misread. Validation is left to the library.
 
-    msgspec would ignore Pydantic's constraints, so the parts that have some are converted here. Raises `Mismatch`.
+    msgspec would ignore Pydantic's constraints and the item type of an `Iterable`, so those parts are converted here.
+    Raises `Mismatch`.
     """
     if not for_pydantic and (constrained := _constrained_converter(hint)) is not None:
         return constrained.convert(value)
@@ -372,7 +394,7 @@ _constrained_converters: Final[dict[int, tuple[Any, Converter]]] = {}
 
 
 def _constrained_converter(hint: Any) -> Converter | None:
-    """The converter for an annotation such as `PositiveInt | None`, or None if it has no constraints of Pydantic."""
+    """The converter for an annotation that msgspec would apply only in part, such as `PositiveInt | None`."""
     if type(hint) is type:
         return None
     if typing.get_origin(hint) in (typing.Required, typing.NotRequired):
@@ -382,10 +404,15 @@ def _constrained_converter(hint: Any) -> Converter | None:
     if type(hint).__name__ == "TypeAliasType":
         return _constrained_converter(hint.__value__)
     if id(hint) not in _constrained_converters:
-        if not any(typing.get_origin(each) is Annotated and is_pydantic(each) for each in alternatives(hint)):
+        if not any(map(_is_ignored_by_msgspec, alternatives(hint))):
             return None
         _constrained_converters[id(hint)] = hint, Converter(hint, lenient=True)
     return _constrained_converters[id(hint)][1]
+
+
+def _is_ignored_by_msgspec(hint: Any) -> bool:
+    origin = typing.get_origin(hint)
+    return origin is Iterable or (origin is Annotated and is_pydantic(hint))
 
 
 # ------------------------------------------------------------------------------------------------ restoring

@@ -2,7 +2,7 @@
 
 import dataclasses
 import typing
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from .annotations import class_of, fields_in
@@ -13,7 +13,7 @@ from .table_models import is_table_model
 def map_parts(hint: Any, value: Any, function: Callable[[Any, Any], Any]) -> Any:
     """Applies `function` to the annotation and the value of each field or item. `value` is a list or a dict."""
     kind, parts = class_of(hint), typing.get_args(hint)
-    is_collection = isinstance(kind, type) and issubclass(kind, Collection) and parts
+    is_collection = isinstance(kind, type) and (issubclass(kind, Collection) or kind is Iterable) and parts
     if (fields := fields_in(hint)) is not None:
         hints = {key: field.hint for field in fields.values() for key in (field.key, *field.aliases)}
     elif not (is_collection and issubclass(kind, Mapping) == isinstance(value, dict)):

@@ -8,13 +8,13 @@ classes but no values, because every client of the cluster can read the reason o
 import typing
 from collections import deque
 from collections.abc import Iterator, Mapping
-from datetime import date, time
+from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from typing import Any, Final, Literal
 from uuid import UUID
 
-from .annotations import bare_types, class_of, fields_in, fields_of, hint_of_part, is_pydantic
+from .annotations import bare_types, class_of, fields_in, fields_of, hint_of_part, is_pydantic, unions_in
 from .conversion import Converter
 from .json_text import json_of, json_value
 from .mismatch import Mismatch, path_step
@@ -54,10 +54,10 @@ def written_argument(converter: Converter, value: Any) -> Any:
     arrived = converter.convert(json_value(text))  # a copy, because a validator may modify its input
     if converter.is_plain:
         return written
-    _compare(value, arrived, "", validated=False)
+    _compare(value, arrived, "", converter.hint, validated=False)
     if omitted := [*_omit_unset(value, arrived, written)]:
         try:
-            _compare(value, converter.convert(json_value(json_of(written))), "", validated=False)
+            _compare(value, converter.convert(json_value(json_of(written))), "", converter.hint, validated=False)
         except Mismatch as error:
             problem = f"{error.problem}. Unset fields are not sent, so you can also set {', '.join(omitted):.200}"
             raise Mismatch(problem, error.path) from error
@@ -70,13 +70,13 @@ def check_result(converter: Converter, value: Any) -> None:
         written = json_value(json_of(value))
     except (TypeError, ValueError):
         return  # the participant refuses it as `result_not_json` when it encodes the result
-    _compare(value, converter.restore(written, None), "", validated=_parts(value) is None)
+    _compare(value, converter.restore(written, None), "", converter.hint, validated=_parts(value) is None)
 
 
 def check_bytes(hint: Any, value: Any) -> None:
     """Raises `Mismatch` for bytes that are annotated as a string, or the reverse. Base64 would garble either one."""
     # Following the annotation through a large value is slow, and most values have nothing to do with bytes.
-    if _has_bytes(value) or _mentions_bytes(hint, {}):
+    if _has_bytes(value) or any(bytes in union for union in unions_in(hint)):
         _check_bytes(hint, value)
 
 
@@ -92,18 +92,6 @@ def _has_bytes(value: Any) -> bool:
     else:
         parts = list((_parts(value) or {}).values())
     return any(_has_bytes(part) for part in parts if type(part) not in _JSON_SCALARS)
-
-
-def _mentions_bytes(hint: Any, seen: dict[int, Any]) -> bool:
-    """seen: the annotations that were already visited, by identity, because they may be recursive and unhashable."""
-    if hint in _JSON_TYPES or id(hint) in seen:
-        return False
-    seen[id(hint)] = hint
-    for member in bare_types(hint):
-        parts = [*typing.get_args(member), *(field.hint for field in (fields_in(member) or {}).values())]
-        if member is bytes or any(_mentions_bytes(part, seen) for part in parts):
-            return True
-    return False
 
 
 def _check_bytes(hint: Any, value: Any) -> None:
@@ -141,10 +129,11 @@ def _check_bytes(hint: Any, value: Any) -> None:
 
 
 def builds_objects(hint: Any, seen: frozenset[type] = frozenset()) -> bool:
-    """Whether converting to `hint` can run the application's classes or validators, and so change a value."""
-    if is_pydantic(hint):
+    """Whether converting to `hint` can change a value, by running the application's code or choosing a wrong type."""
+    members = bare_types(hint)
+    if is_pydantic(hint) or (time in members and timedelta in members):
         return True
-    for member in bare_types(hint):
+    for member in members:
         kind, fields = class_of(member), fields_in(member)
         if isinstance(kind, type) and issubclass(kind, Enum):
             return True
@@ -257,23 +246,25 @@ def _default_restores(model: Any, name: str) -> bool:
 # ------------------------------------------------------------------------------------------------ comparing
 
 
-def _compare(sent: Any, arrived: Any, path: str, *, validated: bool) -> None:
+def _compare(sent: Any, arrived: Any, path: str, root: Any, *, validated: bool) -> None:
     """Raises `Mismatch` at the first difference.
 
+    root: the annotation of the whole argument or result, in which `sent` is at `path`.
     validated: `sent` has been through its validators. Otherwise it is raw input, which they may convert once.
     """
     if isinstance(sent, set | frozenset) and isinstance(arrived, (set, frozenset, *_SEQUENCES)):
         sent, arrived = sorted(sent, key=_sort_key), sorted(arrived, key=_sort_key)
     if _is_object(sent) and _is_object(arrived):
-        _compare_objects(sent, arrived, path)
+        _compare_objects(sent, arrived, path, root)
         return
     if _is_object(sent) and type(arrived) in (dict, list):
         return  # the annotation asks for plain JSON
     parts, arrived_parts = _parts(sent), _parts(arrived)
     if parts is None or arrived_parts is None:
-        if _is_confused(sent, arrived):
+        if _is_confused(sent, arrived, root):
             problem = f"is a {type(sent).__name__}, but would arrive as a {type(arrived).__name__} with the same JSON"
-            raise Mismatch(f"{problem}. Annotate it with its own type, or give each enum distinct values", path)
+            alternative = ", or give each enum distinct values" if isinstance(sent, Enum) else " only"
+            raise Mismatch(f"{problem}. Annotate it with its own type{alternative}", path)
         if validated and not _is_same(sent, arrived):
             raise Mismatch(_NANOSECONDS if getattr(sent, "nanosecond", 0) else _CHANGED, path)
         return
@@ -282,15 +273,24 @@ def _compare(sent: Any, arrived: Any, path: str, *, validated: bool) -> None:
         raise Mismatch(_CHANGED, path)
     for key, part in parts.items():
         if key in arrived_parts:
-            _compare(part, arrived_parts[key], path + path_step(key), validated=validated)
+            _compare(part, arrived_parts[key], path + path_step(key), root, validated=validated)
 
 
-def _is_confused(sent: Any, arrived: Any) -> bool:
-    """Whether an enum member arrived as an unrelated one. Two copies of the same enum are interchangeable."""
-    if not (isinstance(sent, Enum) and isinstance(arrived, Enum)) or type(sent) is type(arrived):
+def _is_confused(sent: Any, arrived: Any, root: Any) -> bool:
+    """Whether a value arrived as an unrelated one that has the same JSON.
+
+    A union that names both types tells them apart. Without one, a change of type can be what the annotation asks for:
+    MySQL's drivers return a TIME as a `timedelta`, and each service may have its own copy of an enum.
+    """
+    kind, other = type(sent), type(arrived)
+    if kind is other:
         return False
-    has_same_name = str(sent.name).lower() == str(arrived.name).lower()
-    return not has_same_name and not isinstance(sent.value, str)  # equal strings have the same meaning
+    if isinstance(sent, Enum) and isinstance(arrived, Enum):
+        if str(sent.name).lower() != str(arrived.name).lower() and not isinstance(sent.value, str):
+            return True
+    elif {kind, other} != {time, timedelta}:
+        return False
+    return sent != arrived and any(kind in union and other in union for union in unions_in(root))
 
 
 def _other_class(kind: type, other: type, path: str) -> Mismatch:
@@ -301,7 +301,7 @@ def _other_class(kind: type, other: type, path: str) -> Mismatch:
     )
 
 
-def _compare_objects(sent: Any, arrived: Any, path: str) -> None:
+def _compare_objects(sent: Any, arrived: Any, path: str, root: Any) -> None:
     kind, other = _origin(type(sent)), _origin(type(arrived))
     if kind is not other:
         raise _other_class(kind, other, path)
@@ -309,7 +309,7 @@ def _compare_objects(sent: Any, arrived: Any, path: str) -> None:
         _compare_table_models(sent, arrived, path)
     for name in (*(fields_of(kind) or ()), *(getattr(sent, "__pydantic_extra__", None) or ())):
         try:
-            _compare(_field(sent, name), _field(arrived, name), path + path_step(name), validated=True)
+            _compare(_field(sent, name), _field(arrived, name), path + path_step(name), root, validated=True)
         except Mismatch:
             if getattr(getattr(kind, "model_fields", {}).get(name), "exclude", False):
                 raise Mismatch(_EXCLUDED, path + path_step(name)) from None

@@ -1,12 +1,13 @@
 """A typed value arrives unchanged, or fails before anything commits."""
 
 import sqlite3
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import InitVar, dataclass
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
-from typing import Annotated, Any, Generic, Literal, TypedDict, TypeVar
+from enum import Enum, StrEnum
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -156,6 +157,38 @@ class CamelCase(BaseModel, serialize_by_alias=True):
     unit_count: int = Field(0, serialization_alias="unitCount")
 
 
+Payment = Enum("Payment", {"FAILED": "failed"})
+Shipment = Enum("Shipment", {"FAILED": "failed"})
+Vat = Enum("Vat", {"STANDARD": Decimal("0.19")})
+RECEIPT = Receipt(Decimal("4.50"), ByInvoice())
+
+
+class Invoice(BaseModel):
+    state: Literal[Paid.SETTLED]
+    vat: Vat | None
+
+
+@dataclass
+class Box(Generic[T]):
+    content: T
+    inner: "Box[T] | None" = None
+
+
+@dataclass
+class Timed(Box[timedelta], Generic[T]):
+    label: T | None = None
+
+
+class Basket(TypedDict):
+    receipt: Receipt
+    tip: NotRequired[Decimal]
+
+
+class Entry(NamedTuple):
+    method: ByCard | ByInvoice
+    amount: Decimal = Decimal(0)
+
+
 def service(hint, result=None, *, participant="shop", returns=Any, done=Any):
     """An operation that takes a `hint`, and returns `result` or else its argument."""
 
@@ -183,6 +216,9 @@ def returned(result, **types):
 
 
 CHANGING = [
+    (Payment | Shipment, Shipment.FAILED, " of echo is a Shipment, but would arrive as a Payment"),
+    (list[time | timedelta], [timedelta(hours=2)], r"\[0\] of echo is a timedelta, but would arrive as a time"),
+    (Box[timedelta | time], Box(time(9)), r"\.content of echo is a time, but would arrive as a timedelta"),
     (Paid | Failed, Failed.FRAUD, " of echo is a Failed, but would arrive as a Paid"),
     (Price, Price(cents=5), r"\.cents of echo would arrive with a different value.*idempotent"),
     (list[Price], [Price(cents=5)], r"\[0\]\.cents of echo would arrive with a different value"),
@@ -221,6 +257,9 @@ def test_a_value_that_would_change_fails_where_it_leaves(hint, value, problem):
         (Tree, {"children": [{"children": []}]}),
         (Any, Price(cents=5)),
         (date, "2026-01-31"),
+        (time, timedelta(hours=2)),
+        (Payment, Shipment.FAILED),
+        (StrEnum("Old", "PAID") | (New := StrEnum("New", "PAID")), New.PAID),
     ],
 )
 def test_legitimate_values_are_accepted(hint, value):
@@ -332,6 +371,20 @@ def test_a_bad_result_rolls_the_operation_back(tmp_path):
         (Annotated[Text | Binary, Field(discriminator="kind")], Binary(body=b"abc")),
         (pydantic.RootModel[bytes], pydantic.RootModel[bytes](b"abc")),
         (CamelCase, CamelCase(unit_count=3)),
+        (Invoice, Invoice(state=Paid.SETTLED, vat=Vat.STANDARD)),
+        (Box[timedelta], Box(timedelta(days=1), Box(timedelta(days=2)))),
+        (Timed[str], Timed(timedelta(days=1), label="24:00:00")),
+        (Box[Receipt], Box(RECEIPT, Box(RECEIPT))),
+        (tuple[Receipt, Decimal], (RECEIPT, Decimal(1))),
+        (tuple[Receipt, ...], (RECEIPT,)),
+        (Sequence[ByCard | ByInvoice], [ByInvoice(), ByCard()]),
+        (frozenset[date | datetime], frozenset({date(2026, 1, 1)})),
+        (Mapping[int, Receipt], {1: RECEIPT}),
+        (Basket, {"receipt": RECEIPT}),
+        (Basket, {"receipt": RECEIPT, "tip": Decimal(1)}),
+        (Entry, Entry(ByInvoice(), Decimal(1))),
+        (Iterable[Decimal], [Decimal(1)]),
+        (Box[Iterable[Charge]], Box([Charge(1)])),
     ],
 )
 def test_an_object_arrives_equal_as_an_argument_and_as_a_result(hint, value):
@@ -352,6 +405,23 @@ def test_an_object_arrives_equal_as_an_argument_and_as_a_result(hint, value):
 def test_a_dataclass_with_a_union_is_validated(value, problem):
     with pytest.raises(Refuse, match=problem):
         service(Receipt)[0].run(None, json_of({"op": "echo", "value": value}))
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "problem"),
+    [
+        (Basket, {"tip": 1}, "value.receipt of echo is missing"),
+        (tuple[Receipt, int], [RECEIPT], "must have length 2, not 1"),
+        (Entry, [], "must have length 1, not 0"),
+        (Entry, [{}, 1, 2], "must have length 2, not 3"),
+        (set[ByCard | ByInvoice], [{}], "unhashable"),
+        (Iterable[Decimal], ["x"], r"value\[0\] of echo must be a decimal"),
+        (Box[pydantic.PositiveInt], {"content": -1}, "greater than 0"),
+    ],
+)
+def test_the_parts_of_a_container_are_validated(hint, value, problem):
+    with pytest.raises(Refuse, match=problem):
+        service(hint)[0].run(None, json_of({"op": "echo", "value": value}))
 
 
 def test_a_class_that_cannot_be_built_is_reported(caplog):

@@ -106,6 +106,7 @@ def test_importing_the_client_loads_no_node_modules() -> None:
         "outlast.coordinator.reading",
         "outlast.coordinator.reading.addresses",
         "outlast.coordinator.reading.annotations",
+        "outlast.coordinator.reading.containers",
         "outlast.coordinator.reading.conversion",
         "outlast.coordinator.reading.converted_keys",
         "outlast.coordinator.reading.false_approvals",
