@@ -106,9 +106,10 @@ def fields_in(hint: Any) -> Mapping[str, Field] | None:
     kind = class_of(hint)
     if not isinstance(kind, type) or (fields := fields_of(kind)) is None:
         return None
-    # A Pydantic model has already replaced its type variables.
-    if typing.Generic not in kind.__mro__ or hasattr(kind, "model_fields") or not is_hashable(hint):
+    if typing.Generic not in kind.__mro__ or not is_hashable(hint):
         return fields
+    if hasattr(kind, "model_fields") or issubclass(kind, msgspec.Struct):
+        return fields  # their libraries replace the type variables
     return _generic_fields(hint)
 
 
@@ -124,17 +125,20 @@ def is_hashable(hint: Any) -> bool:
 @cache
 def _generic_fields(hint: Any) -> Mapping[str, Field]:
     kind, arguments = class_of(hint), _type_arguments(hint)
+    # A TypedDict copies the annotations of its bases, and leaves those bases out of its MRO.
+    owners = tuple(arguments) if issubclass(kind, dict) else kind.__mro__
     fields = {}
     for name, field in (fields_of(kind) or {}).items():
-        owner = next((base for base in kind.__mro__ if name in inspect.get_annotations(base)), kind)
+        owner = next((base for base in owners if name in inspect.get_annotations(base)), kind)
         fields[name] = field._replace(hint=_substituted(field.hint, arguments.get(owner, {})))
     return fields
 
 
 def _type_arguments(hint: Any) -> dict[type, dict[Any, Any]]:
-    """The values of the type variables of a class and of each of its bases, which may all use the same variable."""
+    """The values of the type variables, for each base of a class and then for the class itself."""
     kind = class_of(hint)
-    own = dict(zip(getattr(kind, "__parameters__", ()), typing.get_args(hint), strict=False))
+    given = zip(getattr(kind, "__parameters__", ()), typing.get_args(hint), strict=False)
+    own = {variable: Any if _is_quoted(argument) else argument for variable, argument in given}
     found = {kind: own}
     for base in vars(kind).get("__orig_bases__", kind.__bases__):
         if typing.Generic in getattr(class_of(base), "__mro__", ())[1:] and class_of(base) is not typing.Protocol:
@@ -142,10 +146,20 @@ def _type_arguments(hint: Any) -> dict[type, dict[Any, Any]]:
     return found
 
 
+def _is_quoted(hint: Any) -> bool:
+    """Whether `hint` has an unresolved name, as the base class in `class Count(Box["Number"])` does."""
+    kind, parts = class_of(hint), typing.get_args(hint)
+    if kind is Literal:
+        return False
+    return isinstance(hint, str | typing.ForwardRef) or any(map(_is_quoted, parts[:1] if kind is Annotated else parts))
+
+
 def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:
     if isinstance(hint, typing.TypeVar):
         return arguments.get(hint, hint)
     variables = getattr(hint, "__parameters__", ()) if typing.get_origin(hint) else ()
+    if isinstance(hint, type):  # Pydantic's `Money[T]` is a class
+        variables = getattr(hint, "__pydantic_generic_metadata__", {}).get("parameters", ())
     if not variables or not all(isinstance(each, typing.TypeVar) for each in variables):
         return hint
     return hint[tuple(arguments.get(each, each) for each in variables)]
@@ -199,6 +213,9 @@ def _hints(kind: type) -> Mapping[str, Any]:
 
 def fits_tags(member: Any, value: dict[Any, Any]) -> bool:
     """Whether `value` can belong to this class of a union, judging by fields such as `kind: Literal["card"]`."""
+    config = getattr(class_of(member), "__struct_config__", None)
+    if config is not None and config.tag is not None and value.get(config.tag_field, config.tag) != config.tag:
+        return False
     return all(
         any(value[field.key] in (tag, getattr(tag, "value", tag)) for tag in typing.get_args(field.hint))
         for field in (fields_in(member) or {}).values()

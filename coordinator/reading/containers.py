@@ -63,8 +63,8 @@ def convert_part(converter: Converter, value: Any, key: str | int) -> Any:
 
 
 def convert_iterable(items: Converter, value: Any) -> Any:
-    """Converts the items of a list. A string or a dict is iterable too, and stays as it is."""
-    return value if type(value) in (str, dict) else convert_list(items, value)
+    """Converts the items of a list. A string or a dict is already an iterable of strings."""
+    return value if type(value) in (str, dict) and str in items.unchanged else convert_list(items, value)
 
 
 def convert_collection(kind: type, items: Converter, value: Any) -> Any:

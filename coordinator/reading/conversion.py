@@ -168,12 +168,14 @@ def _with_msgspec(hint: Any) -> Callable[[Any], Any]:
         return partial(enum_member, hint)  # msgspec supports no other values, such as Decimals
     if typing.get_origin(hint) is Literal and any(isinstance(each, Enum) for each in typing.get_args(hint)):
         return partial(enum_member, typing.get_args(hint))
+    if _extends_generic_typed_dict(hint) and (conversion := _part_by_part(hint)) is not None:
+        return conversion
     try:
         described = msgspec.inspect.type_info(hint)
         msgspec.json.Decoder(hint)  # raises TypeError for a union whose members it cannot tell apart
-    except TypeError:
+    except (TypeError, AssertionError) as error:  # its assertion fails for a class based on a generic Protocol
         if (conversion := _part_by_part(hint)) is None:
-            raise
+            raise TypeError(str(error) or "msgspec cannot inspect this type") from error
         return conversion
     if class_of(hint) is Iterable and typing.get_args(hint):
         return partial(convert_iterable, Converter(typing.get_args(hint)[0]))
@@ -182,11 +184,17 @@ def _with_msgspec(hint: Any) -> Callable[[Any], Any]:
     return partial(_by_msgspec, hint)
 
 
+def _extends_generic_typed_dict(hint: Any) -> bool:
+    """Whether `hint` inherits generic fields, to which msgspec would apply the wrong type arguments."""
+    bases = getattr(class_of(hint), "__orig_bases__", ())
+    return any(typing.is_typeddict(typing.get_origin(base)) for base in bases)
+
+
 def _part_by_part(hint: Any) -> Callable[[Any], Any] | None:
     """The conversion for a class or container with a part that msgspec does not support, such as a union of classes."""
     kind, parts = class_of(hint), typing.get_args(hint)
     if fields_in(hint) is not None and not issubclass(kind, msgspec.Struct):
-        if kind not in _being_inspected.get():
+        if hint not in _being_inspected.get():
             _field_converters(hint)
         if dataclasses.is_dataclass(kind):
             return partial(_dataclass, hint)
@@ -208,7 +216,7 @@ _COLLECTIONS: Final[Mapping[Any, type]] = {
 }
 """The class that is built for each annotation, as msgspec chooses it."""
 
-_being_inspected: Final[ContextVar[frozenset[type]]] = ContextVar("outlast_being_inspected", default=frozenset())
+_being_inspected: Final[ContextVar[frozenset[Any]]] = ContextVar("outlast_being_inspected", default=frozenset())
 """Stops the recursion for a class that contains itself."""
 
 
@@ -218,7 +226,7 @@ def _field_converters(hint: Any) -> Mapping[str, Converter]:
     kind = class_of(hint)
     if any(isinstance(each, dataclasses.InitVar) for each in typing.get_type_hints(kind).values()):
         raise TypeError("the value of an InitVar is not stored, so it cannot be sent")
-    token = _being_inspected.set(_being_inspected.get() | {kind})
+    token = _being_inspected.set(_being_inspected.get() | {hint})
     try:
         return {name: Converter(_unqualified(field.hint)) for name, field in (fields_in(hint) or {}).items()}
     finally:

@@ -1,14 +1,11 @@
 """Reads numbers, durations, bytes and enum members as `json_of` writes them, where msgspec or Pydantic would differ."""
 
 import re
-import typing
 from base64 import b64decode
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from decimal import Decimal
-from enum import Enum, EnumType
-from functools import cache
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from .json_text import ExactFloat, json_of, json_plain, json_value, whole
 
@@ -48,9 +45,6 @@ def enum_member(members: Iterable[Any], value: Any) -> Any:
 
 def translated_scalar(members: tuple[Any, ...], value: Any, *, for_pydantic: bool) -> Any:
     """`value` in the form that the library needs to validate it as one of the types in `members`."""
-    candidates = _unknown_to_pydantic(members) if for_pydantic and type(value) not in members else ()
-    if candidates and (member := enum_member(candidates, value)) is not NotImplemented:
-        return member
     if type(value) in (float, ExactFloat):
         if float in members:
             return float(value)
@@ -67,22 +61,6 @@ def translated_scalar(members: tuple[Any, ...], value: Any, *, for_pydantic: boo
         if not for_pydantic and Decimal in members and not _DECIMAL.fullmatch(value):
             return NotADecimal()
     return value
-
-
-def _unknown_to_pydantic(members: tuple[Any, ...]) -> list[Enum]:
-    """The enum members that Pydantic cannot read from JSON: those in a `Literal`, and those with Decimal values."""
-    found: list[Enum] = []
-    for member in members:
-        if isinstance(member, EnumType):
-            found += _decimal_members(member)
-        elif typing.get_origin(member) is Literal:
-            found += [each for each in typing.get_args(member) if isinstance(each, Enum) and each != each.value]
-    return found
-
-
-@cache
-def _decimal_members(kind: type[Enum]) -> tuple[Enum, ...]:
-    return tuple(each for each in kind if isinstance(each.value, Decimal))
 
 
 def restored_scalar(members: tuple[Any, ...], value: Any) -> Any:

@@ -7,10 +7,11 @@ from dataclasses import InitVar, dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, StrEnum
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, Protocol, TypedDict, TypeVar
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
+import msgspec
 import pydantic
 import pytest
 from pydantic import BaseModel, Field
@@ -164,8 +165,7 @@ RECEIPT = Receipt(Decimal("4.50"), ByInvoice())
 
 
 class Invoice(BaseModel):
-    state: Literal[Paid.SETTLED]
-    vat: Vat | None
+    vat: Decimal | Vat
 
 
 @dataclass
@@ -187,6 +187,36 @@ class Basket(TypedDict):
 class Entry(NamedTuple):
     method: ByCard | ByInvoice
     amount: Decimal = Decimal(0)
+
+
+class Approved(msgspec.Struct, tag=True):
+    value: Decimal
+
+
+class Declined(msgspec.Struct, tag=True):
+    value: str
+
+
+class HasValue(Protocol[T]):
+    value: T
+
+
+@dataclass
+class Count(HasValue[int]):
+    value: int
+
+
+@dataclass
+class Quoted(Box["int"]):
+    pass
+
+
+class Keyed(TypedDict, Generic[T]):
+    key: T
+
+
+class Shift(Keyed[str], Generic[T]):
+    length: T
 
 
 def service(hint, result=None, *, participant="shop", returns=Any, done=Any):
@@ -371,7 +401,12 @@ def test_a_bad_result_rolls_the_operation_back(tmp_path):
         (Annotated[Text | Binary, Field(discriminator="kind")], Binary(body=b"abc")),
         (pydantic.RootModel[bytes], pydantic.RootModel[bytes](b"abc")),
         (CamelCase, CamelCase(unit_count=3)),
-        (Invoice, Invoice(state=Paid.SETTLED, vat=Vat.STANDARD)),
+        (Invoice, Invoice(vat=Decimal("0.19"))),
+        (Iterable[Charge] | Charge, Charge(1)),
+        (Box[Approved | Declined], Box(Declined("no funds"))),
+        (list[Count], [Count(1)]),
+        (Quoted, Quoted(1)),
+        (Shift[timedelta], {"key": "09:00:00", "length": timedelta(hours=9)}),
         (Box[timedelta], Box(timedelta(days=1), Box(timedelta(days=2)))),
         (Timed[str], Timed(timedelta(days=1), label="24:00:00")),
         (Box[Receipt], Box(RECEIPT, Box(RECEIPT))),
@@ -431,6 +466,8 @@ def test_a_class_that_cannot_be_built_is_reported(caplog):
 
     service(int, done=Scaled)
     assert "Scaled arrive as plain JSON" in caplog.text
+    nested = [{"content": {"content": {}}}]
+    assert arrived(list[Box[Box[Scaled]]], nested) == nested
 
 
 @pytest.mark.parametrize(
