@@ -46,7 +46,7 @@ VOCABULARY = frozenset(
     {
         *("coordinator.protocol.messages", "coordinator.protocol.record", "coordinator.wire"),
         *("coordinator.reading.json_text", "coordinator.reading.annotations", "coordinator.reading.conversion"),
-        *("coordinator.protocol.causes", "coordinator.serving.long_lived"),
+        *("coordinator.protocol.causes", "coordinator.serving.long_lived", "coordinator.reading.mismatch"),
         *("coordinator.reading.addresses", "coordinator.reading.files", "coordinator.reading.pem"),
         *("coordinator.reading.names", "coordinator.reading.references", "coordinator.reading.round_trip"),
         *("coordinator.reading.renamed_fields", "coordinator.telemetry.alarms"),
