@@ -473,7 +473,7 @@ VARIANTS: Mapping[str, Variant] = {
         often=(blackout_in_an_election, blackout_in_an_election),
     ),
     "compaction in place": Variant(
-        first=1,
+        first=4,
         classes=Classes(journal=CompactsInPlace),
         caught_by=("defect",),
         often=("power cut", "snapshot", "blackout"),
@@ -482,7 +482,7 @@ VARIANTS: Mapping[str, Variant] = {
         classes=Classes(log=HeedlessRaftLog), caught_by=("defect",), often=("kill", "power cut")
     ),
     "no epochs": Variant(
-        first=37,
+        first=48,
         classes=Classes(node=_node(_ledger_type=NoEpochs), log=ForwardingLog),
         caught_by=("keys",),
         often=(deposed_again_and_again,) * 6,
@@ -512,7 +512,7 @@ VARIANTS: Mapping[str, Variant] = {
         first=8, classes=Classes(node=_node(_driver_type=WaitsForNobody)), caught_by=("levels",)
     ),
     "recovered, and nobody is asked": Variant(
-        first=4,
+        first=6,
         classes=Classes(node=_node(_ledger_type=AsksNobody)),
         caught_by=("outcomes",),
         disaster=True,
@@ -524,7 +524,7 @@ VARIANTS: Mapping[str, Variant] = {
         often=("kill", "isolate"),
     ),
     "keys are not in snapshots": Variant(
-        first=12,
+        first=36,
         classes=Classes(node=_node(_ledger_type=SnapshotsWithoutKeys)),
         caught_by=("keys",),
         often=("kill", "restart", "snapshot", "slow network"),
@@ -533,7 +533,7 @@ VARIANTS: Mapping[str, Variant] = {
         classes=Classes(node=_node(_ledger_type=JudgesKeysEarly)), caught_by=("keys",), often=("isolate", "kill")
     ),
     "no tombstones": Variant(
-        first=53,
+        first=89,
         classes=Classes(bank=NoTombstones),
         caught_by=("locks",),
         often=(refused_while_late, refused_while_late),
