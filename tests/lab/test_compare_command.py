@@ -265,6 +265,7 @@ def test_ctrl_c_ends_the_command_and_its_workers():
     assert not [worker for worker in started if Path(f"/proc/{worker}").exists()]
 
 
+@pytest.mark.long
 def test_a_dead_coordinator_takes_everything_down_unless_another_node_goes_on(capsys):
     assert main(["compare", "--cascade", "--json"]) == 0
     told = json.loads(capsys.readouterr().out)
@@ -278,6 +279,7 @@ def test_a_dead_coordinator_takes_everything_down_unless_another_node_goes_on(ca
     assert one[-1]["failed"] == 0
 
 
+@pytest.mark.long
 async def test_every_transfer_is_prepared_when_the_coordinator_dies():
     # With uneven times this seed prepares one of them at the first bank.
     [seconds] = (await perform([Job("cascade", "outlast", "coordinator", 5)])).values()

@@ -106,6 +106,7 @@ async def test_a_short_demo_and_a_verdict_that_can_fail(tmp_path: Path) -> None:
     assert "every committed order exists exactly once" in failing(evidence, shop)
 
 
+@pytest.mark.long
 async def test_the_contrast_stays_blocked_until_its_restart(tmp_path: Path) -> None:
     verdict, contrast = await run(
         tmp_path, Databases(tmp_path, "sqlite"), Options(seconds=3, outage_s=1.0, seed=2), View()
@@ -151,6 +152,7 @@ async def test_sagas_are_whole_or_gone_after_two_crashes(tmp_path: Path) -> None
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.long
 async def test_reservations_beside_two_phase_commit(tmp_path: Path) -> None:
     options = Options(protocol="tcc", seconds=2, per_s=15, seed=5)
     verdict, by_2pc = await run(tmp_path, Databases(tmp_path, "sqlite"), options, View())
@@ -167,6 +169,7 @@ async def test_reservations_beside_two_phase_commit(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.long
 async def test_orders_by_events_are_sent_or_gone_after_all_kills(tmp_path: Path) -> None:
     options = Options(protocol="events", services=("payments", "orders"), seconds=3, per_s=15)
     evidence = await replicated(tmp_path, options, View(), seed=6)
