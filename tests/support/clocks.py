@@ -27,6 +27,17 @@ class FakeClock:
         self._wall_ms += int(seconds * 1000)
 
 
+class TickingClock(FakeClock):
+    """Its wall clock advances too. With a frozen one, the deadline that a node reports moves earlier all the time."""
+
+    def __init__(self, wall_ms: int) -> None:
+        super().__init__(wall_ms)
+        self._began_s = time.monotonic()
+
+    def wall_ms(self) -> int:
+        return super().wall_ms() + int((time.monotonic() - self._began_s) * 1000)
+
+
 @asynccontextmanager
 async def time_by_turns(turn_s: float = 0.001) -> AsyncIterator[Callable[[], float]]:
     """Makes the event loop's clock advance by `turn_s` per turn, however long a turn takes. Yields the time passed."""

@@ -23,7 +23,7 @@ from outlast.participants.operations import Operations
 from outlast.participants.server import Participant, start
 from outlast.participants.sqlite import SqliteManager
 from tests.support.browser import SITE, Tab, new_tab
-from tests.support.clocks import FakeClock
+from tests.support.clocks import FakeClock, TickingClock
 from tests.support.logs import Replicas
 from tests.support.nodes import QUICK, RunningNode, configs, running
 from tests.support.participants import ScriptedParticipant, hang, honest, on, refusing, saying
@@ -282,7 +282,8 @@ async def test_a_signed_link_shows_only_its_own_form(tab: Tab, scripted: Scripte
         await tab.run(f"document.querySelector('[name={'result' if refused is None else 'reason'}]').focus()")
         await tab.write(refused or note)
 
-    clock = FakeClock(int(time.time() * 1000))
+    # The form shows whole minutes, so the deadline must be far from the end of one.
+    clock = TickingClock(int(time.time() // 60) * 60_000 + 5_000)
     async with running(nodes[0], replicas.logs["n1"], clock, ready=False) as leader:
         replicas.lead("n1")
         await eventually(lambda: leader.node.driver.leading)
