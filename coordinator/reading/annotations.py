@@ -2,6 +2,7 @@
 
 import dataclasses
 import inspect
+import operator
 import sys
 import types
 import typing
@@ -82,11 +83,7 @@ def fields_of(kind: type) -> Mapping[str, Field] | None:
             for name, field in declared.items()
         }
     if issubclass(kind, msgspec.Struct):
-        config = kind.__struct_config__
-        return {
-            field.name: Field(index if config.array_like else field.encode_name, field.type)
-            for index, field in enumerate(msgspec.structs.fields(kind), start=config.tag is not None)
-        }
+        return _struct_fields(kind)
     if dataclasses.is_dataclass(kind):
         hints = _hints(kind)
         return {
@@ -101,6 +98,15 @@ def fields_of(kind: type) -> Mapping[str, Field] | None:
     return None
 
 
+@cache
+def _struct_fields(hint: Any) -> Mapping[str, Field]:
+    config = class_of(hint).__struct_config__
+    return {
+        field.name: Field(index if config.array_like else field.encode_name, field.type)
+        for index, field in enumerate(msgspec.structs.fields(hint), start=config.tag is not None)
+    }
+
+
 def fields_in(hint: Any) -> Mapping[str, Field] | None:
     """`fields_of` for any annotation. In `Page[Decimal]`, a field of type `list[T]` has the type `list[Decimal]`."""
     kind = class_of(hint)
@@ -108,9 +114,9 @@ def fields_in(hint: Any) -> Mapping[str, Field] | None:
         return None
     if typing.Generic not in kind.__mro__ or not is_hashable(hint):
         return fields
-    if hasattr(kind, "model_fields") or issubclass(kind, msgspec.Struct):
-        return fields  # their libraries replace the type variables
-    return _generic_fields(hint)
+    if hasattr(kind, "model_fields"):
+        return fields  # Pydantic has replaced the type variables
+    return _struct_fields(hint) if issubclass(kind, msgspec.Struct) else _generic_fields(hint)
 
 
 def is_hashable(hint: Any) -> bool:
@@ -157,12 +163,22 @@ def _is_quoted(hint: Any) -> bool:
 def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:
     if isinstance(hint, typing.TypeVar):
         return arguments.get(hint, hint)
-    variables = getattr(hint, "__parameters__", ()) if typing.get_origin(hint) else ()
-    if isinstance(hint, type):  # Pydantic's `Money[T]` is a class
-        variables = getattr(hint, "__pydantic_generic_metadata__", {}).get("parameters", ())
-    if not variables or not all(isinstance(each, typing.TypeVar) for each in variables):
+    if variables := model_variables(hint):
+        return hint[tuple(arguments.get(each, each) for each in variables)]
+    # Python's own substitution would miss the variable in `list[Model[T]]`, so the annotation is rebuilt.
+    origin, old = typing.get_origin(hint), typing.get_args(hint)
+    new = tuple(_substituted(part, arguments) for part in old)
+    if all(map(operator.is_, old, new)):
         return hint
-    return hint[tuple(arguments.get(each, each) for each in variables)]
+    generic: Any = typing.Union if origin is types.UnionType else origin
+    return generic[new[0] if len(new) == 1 else new]
+
+
+def model_variables(hint: Any) -> tuple[Any, ...]:
+    """The unbound type variables of a Pydantic model. Unlike `list[T]`, its `Model[T]` is a class."""
+    if not isinstance(hint, type):
+        return ()
+    return tuple(getattr(hint, "__pydantic_generic_metadata__", {}).get("parameters", ()))
 
 
 def unions_in(hint: Any) -> tuple[tuple[Any, ...], ...]:

@@ -12,6 +12,7 @@ import inspect
 import logging
 import re
 import typing
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import (
     Callable,
     Collection,
@@ -33,7 +34,16 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from .annotations import alternatives, bare_types, class_of, fields_in, fits_tags, is_pydantic
+from .annotations import (
+    alternatives,
+    bare_types,
+    class_of,
+    fields_in,
+    fits_tags,
+    is_pydantic,
+    model_variables,
+    unions_in,
+)
 from .containers import convert_collection, convert_dict, convert_iterable, convert_list, convert_part, convert_tuple
 from .json_text import ADDRESS_TYPES, ExactFloat, json_plain
 from .mismatch import Mismatch, path_step
@@ -87,6 +97,11 @@ class Converter:
                 self._add(member, lenient)
             return
         kind, parts = Any if hint is object else class_of(hint), typing.get_args(hint)
+        if kind in (defaultdict, OrderedDict, Counter):
+            if not lenient:
+                raise TypeError("it would arrive as a plain dict, so annotate it as a dict")
+            if parts:
+                kind, parts = dict, (*parts, Any) if kind is Counter else parts
         if kind is list and parts not in ((), (Any,)):
             conversion: Callable[[Any], Any] = partial(convert_list, Converter(parts[0], lenient=True))
         elif kind is dict and len(parts) == 2 and parts not in ((str, Any), (Any, Any)):
@@ -168,7 +183,7 @@ def _with_msgspec(hint: Any) -> Callable[[Any], Any]:
         return partial(enum_member, hint)  # msgspec supports no other values, such as Decimals
     if typing.get_origin(hint) is Literal and any(isinstance(each, Enum) for each in typing.get_args(hint)):
         return partial(enum_member, typing.get_args(hint))
-    if _extends_generic_typed_dict(hint) and (conversion := _part_by_part(hint)) is not None:
+    if _has_misread_generic(hint) and (conversion := _part_by_part(hint)) is not None:
         return conversion
     try:
         described = msgspec.inspect.type_info(hint)
@@ -184,10 +199,17 @@ def _with_msgspec(hint: Any) -> Callable[[Any], Any]:
     return partial(_by_msgspec, hint)
 
 
-def _extends_generic_typed_dict(hint: Any) -> bool:
-    """Whether `hint` inherits generic fields, to which msgspec would apply the wrong type arguments."""
-    bases = getattr(class_of(hint), "__orig_bases__", ())
-    return any(typing.is_typeddict(typing.get_origin(base)) for base in bases)
+def _has_misread_generic(hint: Any) -> bool:
+    """Whether msgspec would apply the wrong type arguments, or none, to a class anywhere in `hint`.
+
+    It does so for the inherited fields of a generic TypedDict, and for a Pydantic `Model[T]` in a generic class.
+    """
+    classes = [class_of(member) for union in unions_in(hint) for member in union]
+    bases = [base for kind in classes for base in getattr(kind, "__orig_bases__", ())]
+    if any(typing.is_typeddict(typing.get_origin(base)) for base in bases):
+        return True
+    has_generic_class = any(typing.Generic in getattr(kind, "__mro__", ()) for kind in classes if not is_pydantic(kind))
+    return has_generic_class and any(map(model_variables, classes))
 
 
 def _part_by_part(hint: Any) -> Callable[[Any], Any] | None:
@@ -373,8 +395,8 @@ def _translated(hint: Any, value: Any, for_pydantic: bool) -> Any:
     msgspec would ignore Pydantic's constraints and the item type of an `Iterable`, so those parts are converted here.
     Raises `Mismatch`.
     """
-    if not for_pydantic and (constrained := _constrained_converter(hint)) is not None:
-        return constrained.convert(value)
+    if not for_pydantic and (converter := _own_converter(hint)) is not None:
+        return converter.convert(value)
     members = bare_types(hint)
     if for_pydantic:
         members = tuple(map(written_type, members))
@@ -397,25 +419,25 @@ def _translated(hint: Any, value: Any, for_pydantic: bool) -> Any:
     return translated_scalar(members, value, for_pydantic=for_pydantic)
 
 
-_constrained_converters: Final[dict[int, tuple[Any, Converter]]] = {}
+_own_converters: Final[dict[int, tuple[Any, Converter]]] = {}
 """By the identity of the annotation, which may not be hashable. Each entry keeps its annotation alive."""
 
 
-def _constrained_converter(hint: Any) -> Converter | None:
+def _own_converter(hint: Any) -> Converter | None:
     """The converter for an annotation that msgspec would apply only in part, such as `PositiveInt | None`."""
     if type(hint) is type:
         return None
     if typing.get_origin(hint) in (typing.Required, typing.NotRequired):
-        return _constrained_converter(typing.get_args(hint)[0])
+        return _own_converter(typing.get_args(hint)[0])
     if isinstance(hint, typing.NewType):
-        return _constrained_converter(hint.__supertype__)
+        return _own_converter(hint.__supertype__)
     if type(hint).__name__ == "TypeAliasType":
-        return _constrained_converter(hint.__value__)
-    if id(hint) not in _constrained_converters:
+        return _own_converter(hint.__value__)
+    if id(hint) not in _own_converters:
         if not any(map(_is_ignored_by_msgspec, alternatives(hint))):
             return None
-        _constrained_converters[id(hint)] = hint, Converter(hint, lenient=True)
-    return _constrained_converters[id(hint)][1]
+        _own_converters[id(hint)] = hint, Converter(hint, lenient=True)
+    return _own_converters[id(hint)][1]
 
 
 def _is_ignored_by_msgspec(hint: Any) -> bool:

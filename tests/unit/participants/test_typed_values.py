@@ -1,6 +1,7 @@
 """A typed value arrives unchanged, or fails before anything commits."""
 
 import sqlite3
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import InitVar, dataclass
@@ -35,6 +36,20 @@ class Taxed:
 
     def __post_init__(self):
         self.cents += self.cents // 5
+
+
+class Slot(msgspec.Struct, Generic[T]):
+    length: T
+
+
+class Amount(BaseModel, Generic[T]):
+    value: T
+
+
+@dataclass
+class Statement(Generic[T]):
+    lines: list[Amount[T]]
+    total: Amount[T] | None = None
 
 
 class Hidden(BaseModel):
@@ -407,6 +422,10 @@ def test_a_bad_result_rolls_the_operation_back(tmp_path):
         (list[Count], [Count(1)]),
         (Quoted, Quoted(1)),
         (Shift[timedelta], {"key": "09:00:00", "length": timedelta(hours=9)}),
+        (Box[Shift[Decimal]], Box({"key": "1", "length": Decimal(1)})),
+        (tuple[Shift[Decimal]], ({"key": "1", "length": Decimal(1)},)),
+        (Slot[timedelta], Slot(timedelta(days=1))),
+        (Statement[Decimal], Statement([Amount[Decimal](value=1)], Amount[Decimal](value=1))),
         (Box[timedelta], Box(timedelta(days=1), Box(timedelta(days=2)))),
         (Timed[str], Timed(timedelta(days=1), label="24:00:00")),
         (Box[Receipt], Box(RECEIPT, Box(RECEIPT))),
@@ -457,6 +476,22 @@ def test_a_dataclass_with_a_union_is_validated(value, problem):
 def test_the_parts_of_a_container_are_validated(hint, value, problem):
     with pytest.raises(Refuse, match=problem):
         service(hint)[0].run(None, json_of({"op": "echo", "value": value}))
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (defaultdict[str, Decimal], defaultdict(Decimal, tea=Decimal("4.50"))),
+        (OrderedDict[int, date], OrderedDict({7: date(2026, 1, 1)})),
+        (Counter[int], Counter([7, 7])),
+    ],
+)
+def test_the_keys_and_values_of_a_dict_subclass_are_converted_in_a_result(hint, value):
+    for annotation, result in ((hint, value), (Box[hint], Box(value))):
+        _, call = service(int, returns=annotation)
+        assert call(1).returns.restore(json_value(json_of(result)), None) == result
+    with pytest.raises(TypeError, match="annotate it as a dict"):
+        service(hint)
 
 
 def test_a_class_that_cannot_be_built_is_reported(caplog):
