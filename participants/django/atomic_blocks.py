@@ -8,7 +8,7 @@ the job's thread, but `branch.publish` and `branch.execute` do not, so that work
 from typing import Any, Final
 
 from ..calls.running import current_call
-from ..calls.write_history import Block, WriteHistory, entered_blocks
+from ..calls.write_history import Block, WriteHistory, Writes, entered_blocks
 
 _LOSS: Final = (
     "rolled back an atomic() block, which also undid the events or writes of another task: run the tasks one after the"
@@ -24,6 +24,15 @@ def watch_atomic_blocks(wrapper: Any) -> None:
         watch = _Watch(wrapper, call.history)
         wrapper.savepoint, wrapper.savepoint_commit = watch.create, watch.release
         wrapper.savepoint_rollback = watch.roll_back
+
+
+def note_commit_hook() -> None:
+    """Records an async function's `on_commit` hook like a write, because another task's rollback would discard it."""
+    call = current_call.get()
+    if call is not None and call.history.position:
+        # The ORM's thread has the context of the job's task, but cannot tell whether that task works for a block.
+        blocks = entered_blocks.get() + call.history.delegating
+        call.history.add(Writes(call.history.position, blocks, is_certain=True))
 
 
 class _Watch:

@@ -1,86 +1,114 @@
-"""Keeps the decorator `transaction.atomic` on a service's function from rolling back its work unnoticed."""
+"""Keeps the decorator `transaction.atomic` on a service's function from rolling back its work unnoticed.
 
+Inside a branch, the decorator sets a savepoint. After `set_rollback(True)` or a caught error, Django rolls back to that
+savepoint and returns normally, so the branch would report success without any of its work.
+
+If `atomic` is the outermost decorator, it is removed, and the branch takes its place. Beneath another decorator it must
+stay, because a decorator that retries or catches errors relies on the savepoint. There it becomes a `StrictAtomic`.
+"""
+
+import copy
 import inspect
-from collections.abc import Callable
-from functools import partial, update_wrapper, wraps
-from types import CellType, FunctionType, MethodType
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import dropwhile
+from types import CellType, FunctionType, MethodType, TracebackType
 from typing import Any, cast
 
 from django.db import DEFAULT_DB_ALIAS, transaction
 from django.utils.decorators import method_decorator
 
 
-def without_atomic(function: Callable[..., Any], alias: str, *, is_outermost: bool = True) -> Callable[..., Any]:
-    """Removes the decorator `transaction.atomic` for the database `alias`, because the branch takes its place.
+class StrictAtomic(transaction.Atomic):  # type: ignore[misc]  # Django has no type hints
+    """An `atomic` that fails the whole branch if it rolls back without an exception.
 
-    The decorator would set a savepoint. After `set_rollback(True)` or a caught error, Django would roll back to that
-    savepoint and return normally, so the branch would report success without any of its work. A decorator that retries
-    or catches errors relies on the savepoint, so an `atomic` beneath another decorator becomes `_strict_atomic`.
+    It does so only in a branch that runs the decorated function itself. A view, or another operation that calls the
+    function as a helper, gets Django's usual behavior.
     """
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        connection = transaction.get_connection(self.using)
+        is_lost = kind is None and connection.needs_rollback
+        super().__exit__(kind, error, traceback)
+        is_recursive = self in connection.atomic_blocks
+        if is_lost and not is_recursive and self in getattr(connection, "outlast_strict_blocks", ()):
+            connection.set_rollback(True)  # not an exception, which the decorator above might swallow
+
+
+def without_atomic(function: Callable[..., Any], alias: str) -> Callable[..., Any]:
+    """Removes `transaction.atomic` for the database `alias` if it is the outermost decorator."""
     if type(function) is partial:
         rebuilt = partial(without_atomic(function.func, alias), *function.args, **function.keywords)
         vars(rebuilt).update(vars(function))
         return rebuilt
-    if isinstance(function, MethodType):
+    if type(function) is MethodType:
         return MethodType(without_atomic(function.__func__, alias), function.__self__)
-    code = getattr(function, "__code__", None)
-    if code is method_decorator(transaction.atomic)(print).__code__:
-        variables = inspect.getclosurevars(function).nonlocals
-        kept = []
-        for decorator in reversed(variables["decorators"]):
-            if not _is_atomic(decorator, alias):
-                kept.append(decorator)
-                is_outermost = False
-            elif not is_outermost:
-                kept.append(partial(_strict_atomic, alias=alias))
-        method = without_atomic(variables["method"], alias, is_outermost=is_outermost)
-        return cast("Callable[..., Any]", method_decorator(kept)(method))
-    if code is not transaction.atomic(print).__code__:
-        return _beneath_decorator(function, alias)
-    variables = inspect.getclosurevars(function).nonlocals
-    if not _is_atomic(variables.get("self"), alias):
-        return function
-    inner = without_atomic(variables["func"], alias)
-    return inner if is_outermost else _strict_atomic(inner, alias)
+    if cells := _closure_of(function, method_decorator(transaction.atomic)):
+        kept = list(dropwhile(lambda each: _is_removable(each, alias), reversed(cells["decorators"].cell_contents)))
+        method = cells["method"].cell_contents
+        return cast("Callable[..., Any]", method_decorator(kept)(method)) if kept else without_atomic(method, alias)
+    if (cells := _closure_of(function, transaction.atomic)) and _is_removable(cells["self"].cell_contents, alias):
+        return without_atomic(cells["func"].cell_contents, alias)
+    return function
 
 
-def _beneath_decorator(wrapper: Callable[..., Any], alias: str) -> Callable[..., Any]:
-    """Returns a copy of a decorator's wrapper function that calls `_strict_atomic` in place of `atomic`."""
-    wrapped = getattr(wrapper, "__wrapped__", None)
-    if type(wrapper) is not FunctionType or type(wrapped) is not FunctionType:
-        return wrapper
-    if (strict := without_atomic(wrapped, alias, is_outermost=False)) is wrapped:
-        return wrapper
-    closure = tuple(CellType(strict) if _holds(cell, wrapped) else cell for cell in wrapper.__closure__ or ())
-    copy = FunctionType(wrapper.__code__, wrapper.__globals__, None, wrapper.__defaults__, closure)
-    copy.__kwdefaults__ = wrapper.__kwdefaults__
-    update_wrapper(copy, wrapper)
-    vars(copy)["__wrapped__"] = wrapped
-    return copy
+def make_strict(function: Callable[..., Any], alias: str) -> frozenset[StrictAtomic]:
+    """Replaces each `atomic` for `alias` among the function's decorators with a `StrictAtomic`, and returns those.
+
+    The replacement is made in place, because a decorator above it may be an object that cannot be copied.
+    """
+    found: set[StrictAtomic] = set()
+
+    def replaced(decorator: Any) -> Any:
+        if (block := _atomic_of(decorator, alias)) is None:
+            return decorator
+        if not isinstance(block, StrictAtomic):
+            block, kind = copy.copy(block), type(block)  # other functions may share the original
+            block.__class__ = (
+                StrictAtomic if kind is transaction.Atomic else type(kind.__name__, (StrictAtomic, kind), {})
+            )
+        found.add(block)
+        return block
+
+    for layer in _layers(function):
+        if cells := _closure_of(layer, method_decorator(transaction.atomic)):
+            cells["decorators"].cell_contents = [replaced(each) for each in cells["decorators"].cell_contents]
+        elif cells := _closure_of(layer, transaction.atomic):
+            cells["self"].cell_contents = replaced(cells["self"].cell_contents)
+    return frozenset(found)
 
 
-def _holds(cell: CellType, value: object) -> bool:
-    try:
-        return cell.cell_contents is value
-    except ValueError:  # the variable has not been assigned
-        return False
+def _layers(function: Any) -> Iterator[Any]:
+    """The function, and everything that it wraps."""
+    yield function
+    if type(function) is partial:
+        yield from _layers(function.func)
+    elif type(function) is MethodType:
+        yield from _layers(function.__func__)
+    elif hasattr(function, "__wrapped__"):
+        yield from _layers(function.__wrapped__)
+    if inspect.isfunction(method := inspect.getattr_static(type(function), "__call__", None)):
+        yield from _layers(method)
 
 
-def _strict_atomic(function: Callable[..., Any], alias: str) -> Callable[..., Any]:
-    """Like the decorator `transaction.atomic`, but a rollback without an exception fails the whole branch."""
-
-    @wraps(function)
-    def run(*arguments: Any, **options: Any) -> Any:
-        with transaction.atomic(alias):
-            result = function(*arguments, **options)
-            is_lost = transaction.get_rollback(alias)
-        if is_lost:
-            transaction.set_rollback(True, alias)  # not an exception, which the decorator above might swallow
-        return result
-
-    return run
+def _closure_of(function: Any, decorator: Callable[..., Any]) -> dict[str, CellType]:
+    """The variables that `function` closes over, if `decorator` has made it. Otherwise an empty dict."""
+    # Not `isinstance`: a proxy such as wrapt's claims the class and the code of the function that it wraps.
+    if type(function) is not FunctionType or function.__code__ is not decorator(print).__code__:
+        return {}
+    return dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
 
 
-def _is_atomic(decorator: Any, alias: str) -> bool:
+def _atomic_of(decorator: Any, alias: str) -> Any:
+    """The `Atomic` object of a decorator that sets a savepoint in the database `alias`, or None."""
     block = transaction.atomic() if decorator is transaction.atomic else decorator
-    return isinstance(block, transaction.Atomic) and (block.using or DEFAULT_DB_ALIAS) == alias and not block.durable
+    if isinstance(block, transaction.Atomic) and (block.using or DEFAULT_DB_ALIAS) == alias and not block.durable:
+        return block
+    return None
+
+
+def _is_removable(decorator: Any, alias: str) -> bool:
+    """An application's own subclass of `Atomic` must stay, because it may do more, such as taking a lock."""
+    return type(_atomic_of(decorator, alias)) in (transaction.Atomic, StrictAtomic)

@@ -17,8 +17,9 @@ from django.db.backends.signals import connection_created
 
 from ..calls.commit_hooks import after_commit
 from ..calls.outcomes import Refuse
-from .async_bridge import Bridge
-from .atomic_blocks import watch_atomic_blocks
+from .async_bridge import AsyncBridge, Bridge
+from .atomic_blocks import note_commit_hook, watch_atomic_blocks
+from .atomic_decorator import StrictAtomic
 from .driver import Driver
 from .query_caches import CacheScope, full_invalidations, is_cache_hook
 from .tenants import UsedTenants, as_tenant, tenant_of
@@ -43,10 +44,13 @@ class Loan:
 
     branch: what the function receives.
     async_branch, bridge: the branch of a database server, and the way to reach it. None on SQLite.
+    strict: the `atomic` decorators of the function.
     """
 
-    def __init__(self, alias: str, branch: object, async_branch: object, bridge: Bridge | None) -> None:
-        self._alias, self._branch = alias, branch
+    def __init__(
+        self, alias: str, branch: object, async_branch: object, bridge: Bridge | None, strict: frozenset[StrictAtomic]
+    ) -> None:
+        self._alias, self._branch, self._strict = alias, branch, strict
         own = connections.settings[alias]
         self._settings = {**own, "OPTIONS": {name: value for name, value in own["OPTIONS"].items() if name != "pool"}}
         self._async_branch, self._bridge = async_branch, bridge
@@ -63,6 +67,7 @@ class Loan:
         wrapper = type(own)(self._settings, self._alias)
         self._driver = driver = _driver_for(wrapper, self._async_branch or self._branch, self._bridge)
         wrapper.connection, wrapper.outlast_branch = driver, self._branch
+        wrapper.outlast_strict_blocks = self._strict
         wrapper.in_atomic_block = True
         wrapper.atomic_blocks.append(transaction.atomic(self._alias))  # so that a durable block is refused
         wrapper.force_debug_cursor = own.force_debug_cursor
@@ -137,6 +142,8 @@ class Loan:
         assert self._driver is not None, "begin comes first"
         _require_callable(func)
         self._driver.pending.append(_Hook(as_tenant(self._alias, tenant_of(self._driver.wrapper), func), robust))
+        if isinstance(self._bridge, AsyncBridge):
+            note_commit_hook()
 
     def _on_default_commit(self, func: Callable[[], object], robust: bool = False) -> None:
         """Makes `on_commit` without `using` wait for the branch too. Django would run the hook at once."""

@@ -26,7 +26,7 @@ from ..events.event import Publishes
 from ..manager import ResourceManager
 from ..operations import Operations
 from .async_bridge import AsyncBridge
-from .atomic_decorator import without_atomic
+from .atomic_decorator import StrictAtomic, make_strict, without_atomic
 from .databases import dsn_of, manager_of, vendor_of
 from .left_work import QueryThread, completed_on_own_loop, in_service, notice_dropped, query_tasks
 from .lending import Loan, recovery_hooks, require_driver
@@ -66,6 +66,7 @@ class Service(Operations):
 
     def _adapted(self, function: Callable[..., Any]) -> Callable[..., Any]:
         function = without_atomic(function, self.using)
+        strict = make_strict(function, self.using)
 
         @wraps(function)
         def run(branch: object, /, *arguments: Any, **options: Any) -> Any:
@@ -73,10 +74,10 @@ class Service(Operations):
                 return function(branch, *arguments, **options)
 
             if isinstance(branch, SyncBranch):
-                return _run(Loan(self.using, branch, branch.async_branch, branch.run), call)
+                return _run(Loan(self.using, branch, branch.async_branch, branch.run, strict), call)
             if isinstance(branch, Publishes):
-                return _run_async(self.using, branch, call)
-            return _run(Loan(self.using, branch, None, None), call)
+                return _run_async(self.using, branch, strict, call)
+            return _run(Loan(self.using, branch, None, None, strict), call)
 
         return run if iscoroutinefunction(function) or iscoroutinefunction(inspect.unwrap(function)) else in_thread(run)
 
@@ -97,11 +98,11 @@ def _run(loan: Loan, call: Callable[[], Any]) -> Any:
     return value
 
 
-async def _run_async(alias: str, branch: object, call: Callable[[], Any]) -> Any:
+async def _run_async(alias: str, branch: object, strict: frozenset[StrictAtomic], call: Callable[[], Any]) -> Any:
     """Runs an async function on the participant's event loop, with a thread of its own for `sync_to_async`."""
     thread: Any = QueryThread(alias)
     bridge = AsyncBridge(branch, thread.note_statement)
-    loan = Loan(alias, branch, branch, bridge)
+    loan = Loan(alias, branch, branch, bridge, strict)
     # `async with ThreadSensitiveContext()` would reuse an inherited context, and wait for its thread past the deadline.
     context = ThreadSensitiveContext()
     SyncToAsync.context_to_thread_executor[context] = thread

@@ -1100,3 +1100,75 @@ async def test_a_retry_decorator_keeps_the_savepoint_of_the_atomic_decorator_ben
     orders += ["third", "twice"]
     assert isinstance(await box.step(book_again), Done)
     assert box.orders() == ["second", "twice"]
+
+
+class Traced:
+    def __init__(self, function):
+        functools.update_wrapper(self, function)
+
+    def __call__(self, *arguments, **options):
+        return self.__wrapped__(*arguments, **options)
+
+
+@on("postgres", "sqlite")
+@pytest.mark.parametrize("decorator", [Traced, sync_to_async])
+async def test_a_class_based_decorator_does_not_hide_a_rollback(box, decorator):
+    @transaction.atomic(box.alias)
+    def book(branch, order: str) -> None:
+        box.tickets.create(show_id=1, order=order)
+        if order == "recursive":
+            book(branch, "undone")
+        transaction.set_rollback(order == "undone", box.alias)
+
+    def with_helper(branch) -> None:
+        book(branch, "undone")
+        book(branch, "helper")
+
+    assert (await box.step(decorator(book), order="undone")).reason.startswith("failed_transaction")
+    assert isinstance(await box.step(decorator(book), order="recursive"), Done)
+    assert isinstance(await box.step(with_helper), Done)
+    assert sorted(box.orders()) == ["helper", "recursive"]
+
+
+@on("sqlite")
+async def test_a_subclass_of_atomic_keeps_its_own_behavior(box):
+    class Audited(transaction.Atomic):
+        def __enter__(self):
+            super().__enter__()
+            box.tickets.create(show_id=1, order="audit")
+
+    @Audited(box.alias, savepoint=True, durable=False)
+    def book(branch, gives_up: bool) -> None:
+        transaction.set_rollback(gives_up, box.alias)
+
+    assert (await box.step(book, gives_up=True)).reason.startswith("failed_transaction")
+    assert isinstance(await box.step(book, gives_up=False), Done)
+    assert box.orders() == ["audit"]
+
+
+@on("postgres")
+@pytest.mark.parametrize("work", ["on_commit", "create"])
+@pytest.mark.parametrize("is_own", [True, False])
+async def test_a_block_of_the_branch_cannot_silently_undo_another_tasks_django_work(box, work, is_own):
+    inside, done = asyncio.Event(), asyncio.Event()
+
+    async def use_django():
+        await inside.wait()
+        if work == "create":
+            await box.tickets.acreate(show_id=1, order="a")
+        else:
+            await sync_to_async(transaction.on_commit)(lambda: None, box.alias)
+        done.set()
+
+    async def block(branch):
+        with contextlib.suppress(LookupError):
+            async with branch.transaction():
+                inside.set()
+                await (use_django() if is_own else done.wait())
+                raise LookupError
+
+    async def book(branch) -> None:
+        await asyncio.gather(block(branch), done.wait() if is_own else use_django())
+
+    answer = await box.step(book)
+    assert isinstance(answer, Done) if is_own else answer.reason.startswith("work_discarded")
