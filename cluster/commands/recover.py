@@ -96,15 +96,17 @@ def _moved(config: NodeConfig, aside: Path) -> str:
     return f"{config.data} was renamed to {aside.name}"
 
 
-def _warn_of_separate_log(config: NodeConfig) -> None:
+def _check_separate_log(config: NodeConfig, advice: str) -> None:
+    """Warn if the log is on a disk of its own. Raises `ProcessTrouble` if it could not be set aside."""
     log = config.data / "log"
+    if log.is_mount() and not log.is_symlink() and must_stay(config):
+        raise ProcessTrouble(
+            f"{log} is a mount point, so it cannot be moved; nothing was changed. Mount that disk elsewhere, replace "
+            f"{log} with a symbolic link to it, and run this command again"
+        )
     if log.is_symlink() or log.is_mount():
         kind = f"a symbolic link to {log.resolve()}" if log.is_symlink() else "a mount point"
-        complain(
-            f"warning: {log} is {kind}, which recovery does not recreate. To keep the new log on that disk, link or "
-            f"mount an empty directory at {log} before the node starts",
-            OK,
-        )
+        complain(f"warning: {log} is {kind}, which recovery does not recreate. {advice}", OK)
 
 
 def _only_said(arguments: argparse.Namespace, report: dict[str, Any]) -> int:
@@ -134,6 +136,8 @@ async def _recover_local(arguments: argparse.Namespace) -> int:
     chosen = choose(remains, len(configs))
     _tell(arguments, remains, chosen)
     report = _report(remains, chosen)
+    for config in configs:
+        _check_separate_log(config, "The new log will be an ordinary directory at that path")
     if not arguments.force:
         return _only_said(arguments, report)
     now_ms = time.time_ns() // 1_000_000
@@ -205,7 +209,9 @@ def _recover_one(arguments: argparse.Namespace) -> int:
             "Start those nodes, and let the others rejoin (`outlast help OPERATIONS`)",
             OK,
         )
-    _warn_of_separate_log(config)
+    _check_separate_log(
+        config, "To keep the new log on that disk, link or mount an empty directory there before the node starts"
+    )
     if not arguments.force:
         return _only_said(arguments, report)
     now_ms = time.time_ns() // 1_000_000
@@ -220,6 +226,7 @@ def _recover_one(arguments: argparse.Namespace) -> int:
     clear = "move `log` and any `generation` file out of" if in_place else "rename"
     empty = "without its old data" if in_place else "with an empty data directory"
     steps = [
+        "Stop the applications that use `enlist`, and stop other clients from retrying their earlier requests",
         f"In the TOML files of all nodes ({nodes}), and in any master copy, set: generation = {generation}",
         (
             "If a machine is permanently gone, put the address of its replacement in its [[nodes]] entry, or remove "
@@ -227,7 +234,8 @@ def _recover_one(arguments: argparse.Namespace) -> int:
         ),
         f"On every other machine, stop the node and {clear} its data directory, if it has one; delete nothing",
         f"Start every node {empty}; the new cluster forms once all of them are running",
-        f"outlast restore {file} --url {config.me.url}{_credential_options(config)}",
+        "Register every participant with the new cluster, for example by restarting those that use --register",
+        f"outlast restore {quote(str(file))} --url {config.me.url}{_credential_options(config)}",
     ]
     if arguments.json:
         print_json({**report, "copy": str(file), "generation": generation, "aside": str(aside), "steps": steps})

@@ -383,3 +383,25 @@ async def test_recovery_warns_if_the_new_log_would_land_on_another_disk(folders,
     assert await asyncio.to_thread(main, ["recover", "--force", "--config", str(file)]) == 0
 
     assert (f"symbolic link to {tmp_path / 'fast-disk'}" in capsys.readouterr().err) is is_link
+
+
+@pytest.mark.parametrize("log_is_mounted", [True, False])
+async def test_recovery_never_tries_to_move_a_mount_point(folders, tmp_path, capsys, monkeypatch, log_is_mounted):
+    second, third = free_ports(2)
+    file = tmp_path / "node.toml"
+    file.write_text(TOML.replace(":7002", f":{second}").replace(":7003", f":{third}"))
+    data = folders[0].data.rename(tmp_path / "data")
+    monkeypatch.setattr(Path, "is_mount", lambda path: path == data or (log_is_mounted and path == data / "log"))
+    before = set(tmp_path.rglob("*"))
+
+    status = await asyncio.to_thread(main, ["recover", "--force", "--config", str(file)])
+
+    out, err = capsys.readouterr()
+    if log_is_mounted:
+        assert status == 1
+        assert "Mount that disk elsewhere" in err
+        assert set(tmp_path.rglob("*")) == before
+    else:
+        assert status == 0
+        assert (data / "data.generation-1" / "log").is_dir()
+        assert out.index("Start every node") < out.index("Register every participant") < out.index("outlast restore /")
