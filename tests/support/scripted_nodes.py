@@ -50,7 +50,10 @@ class Nodes:
 
     def client(self, **fields: Any) -> Client:
         fields = {"rng": random.Random(1), "try_timeout_s": 5.0, **fields}
-        return Client([server.url for server in self.servers], **fields)
+        client = Client([server.url for server in self.servers], **fields)
+        # On a busy machine, the client would ask another node who leads, and use up one of that node's answers.
+        client._calls._silences.send = lambda *request: client._sender.send(*request)  # noqa: PLW0108  # tests patch it
+        return client
 
     def heard(self) -> list[Heard]:
         return [heard for server in self.servers for heard in server.heard]
