@@ -336,7 +336,7 @@ class Tls:
         files, ours = self.config.tls, self.config.participants
         if files is not None:
             for context in (self.raft_server, self.raft_client):
-                assert context is not None, "with files there are contexts"
+                assert context is not None, "TLS is configured, so its contexts exist"
                 _show(context, files.certificate, files.key)
                 _trust(context, files.ca)
             assert self.api_server is not None

@@ -161,7 +161,7 @@ def _known_results(txn: Transaction, tally: Tally, payload: bytes) -> dict[str, 
 def _refuse_to_complete(txn: Transaction, branch: Branch) -> None:
     """Raises `Conflict` unless the branch is a step of a saga that may be under way."""
     if branch.kind in (None, StepKind.WAIT):
-        why = "it is not a saga step" if branch.kind is None else "it is a wait, which ends by itself"
+        why = "it is not a saga step" if branch.kind is None else "it is a delay, which ends automatically"
     elif branch.resolved is not None:
         why = "an operator has resolved it"
     elif branch.vote is not None:

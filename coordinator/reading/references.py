@@ -86,7 +86,7 @@ def filled(
             texts[reference] = Raw(json_plain(_found(results[reference.step], reference)))
         left -= len(memoryview(texts[reference]))
         if left < 0:  # checked here, because a payload can refer to a large result a thousand times
-            raise Oversized(f"with its results the payload has more than {most} bytes")
+            raise Oversized(f"with earlier results filled in, the payload has more than {most} bytes")
         return texts[reference]
 
     text = json_plain(fill(json_value(payload)))
@@ -95,7 +95,7 @@ def filled(
     if len(text) > most:
         raise Oversized(f"with its results the payload has {len(text)} bytes, but the limit is {most}")
     if nested_too_deeply(text):
-        raise Misread(f"with its results the payload is nested more than {MAX_NESTING} deep")
+        raise Misread(f"with earlier results filled in, the payload is nested more than {MAX_NESTING} deep")
     return text
 
 

@@ -125,7 +125,7 @@ class ParticipantQueries:
                     f"cluster is at level {self._ledger.level} until every node runs the newer version"
                 )
         if max(ours.values(), default=0) > max(_BRANCHES_MAX, self._config.limits.max_branches):
-            raise NoAnswer("GET /branches was answered with more branches than a transaction of this cluster can have")
+            raise NoAnswer("GET /branches returned more branches than a transaction of this cluster can have")
         return rows
 
     # -------------------------------------------------------------------------------------------- over HTTP
@@ -201,7 +201,7 @@ def _rows(body: dict[str, Any]) -> list[ListedBranch]:
     """The branches in a response. Raises `NoAnswer`."""
     rows = body.get("branches")
     if not isinstance(rows, list):
-        raise NoAnswer("GET /branches was answered without branches")
+        raise NoAnswer("the response to GET /branches has no list of branches")
     found = []
     for row in rows:
         match row:
@@ -210,7 +210,7 @@ def _rows(body: dict[str, Any]) -> list[ListedBranch]:
             case _:
                 raise NoAnswer("GET /branches was answered with a malformed branch")
     if len({(row.gid, row.branch) for row in found}) != len(found):
-        raise NoAnswer("GET /branches was answered with one branch twice")
+        raise NoAnswer("GET /branches returned the same branch twice")
     return found
 
 
@@ -221,7 +221,7 @@ def _result(row: Mapping[str, Any]) -> bytes | None:
     try:
         return json_bytes(row["result"])
     except Malformed as error:
-        raise NoAnswer(f"GET /branches was answered with a result that cannot be kept: {error}") from error
+        raise NoAnswer(f"GET /branches returned a result that cannot be stored: {error}") from error
 
 
 def _step(row: Mapping[str, Any]) -> RecordedStep | None:

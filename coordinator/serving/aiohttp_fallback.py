@@ -103,7 +103,7 @@ class FallbackConnection(web.RequestHandler):
         if not isinstance(exc, HttpProcessingError):
             return super().handle_error(request, status, exc, message)
         if request.writer.output_size > 0:
-            raise ConnectionError("an answer is being sent already, so there can be no other")
+            raise ConnectionError("another response is already being sent")
         # The log never quotes what was sent: it is long, and the client can put anything into it.
         _log.debug("%s sent invalid HTTP: %s", request.remote, type(exc).__name__)
         response = as_response(self._clients.malformed(*_status_and_detail(exc)))

@@ -71,7 +71,7 @@ class Guard:
                 raise Problem(403, "forbidden", detail)
             if self._settings.certificate is None and may_be_a_site(request.headers):
                 name = request.headers["Host"][:253]
-                detail = f"{name!r} may be a web site that pretends to be this server: browsers must use its address"
+                detail = f"{name!r} could be a DNS rebinding attack: in a browser, use this server's IP address"
                 raise Problem(403, "forbidden", detail)
             return
         scheme, _, shown = request.headers.get("Authorization", "").partition(" ")

@@ -73,7 +73,7 @@ def is_node(transport: asyncio.BaseTransport) -> bool:
 def reload(context: ssl.SSLContext, settings: ServerSettings) -> None:
     """Reloads the certificate files for new connections. Raises `SettingsError`, and then changes nothing."""
     server_context(settings)
-    assert settings.certificate is not None, "without files there is no context"
+    assert settings.certificate is not None, "a TLS context needs certificate files"
     assert settings.key is not None
     _show(context, settings.certificate, settings.key)
     if settings.client_ca is not None:

@@ -131,7 +131,7 @@ class Views:
         parsed = [_gid(text, "gid") for text in gids]
         cluster = parsed[0].cluster
         if any(gid.cluster != cluster for gid in parsed):
-            raise Problem(400, "malformed", "the gids must be of one cluster")
+            raise Problem(400, "malformed", "all gids must belong to the same cluster")
         body: dict[str, Any]
         if isinstance(self._manager, TellsWhatItKnows):
             known = await self._manager.known(gids)

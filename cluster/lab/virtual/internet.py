@@ -100,7 +100,7 @@ class Tcp:
         Raises `ConnectionRefusedError` if no process listens, and waits indefinitely while the host is unreachable.
         """
         life = LIFE.get()
-        assert life is not None, "who connects is on a machine"
+        assert life is not None, "only a simulated machine can connect"
         near, far = life.machine, self.net.by_address[address]
         while True:
             await asyncio.sleep(sum(self.net.transit_s(near.name, far.name) for _ in range(2)))
@@ -125,7 +125,7 @@ class Tcp:
 
     def listen(self, factory: Callable[[], Any], address: str, port: int) -> "Server":
         life = LIFE.get()
-        assert life is not None, "who listens is on a machine"
+        assert life is not None, "only a simulated machine can listen"
         if port == 0:
             self._ports += 1
             port = self._ports

@@ -100,7 +100,7 @@ class SocketTransport:
         rng: random.Random | None = None,
     ) -> None:
         assert node in addresses
-        assert len(secret) >= 16, "a secret of less than 16 bytes can be guessed"
+        assert len(secret) >= 16, "the secret must have at least 16 bytes"
         assert (ssl_server is None) == (ssl_client is None) == (identify is None)
         assert ssl_server is None or ssl_server.verify_mode is ssl.CERT_REQUIRED
         assert ssl_client is None or ssl_client.verify_mode is ssl.CERT_REQUIRED

@@ -139,7 +139,7 @@ class RealFile:
         while written < len(rest):
             step = os.pwrite(self._handle, rest[written:], offset + written)
             if step == 0:
-                raise OSError(errno.EIO, "the system wrote nothing, and gave no reason")
+                raise OSError(errno.EIO, "the write stored 0 bytes without reporting an error")
             written += step
 
     def sync(self) -> None:

@@ -644,13 +644,13 @@ async def test_invalid_completions_are_rejected(shop: Shop) -> None:
     requests = shop.led.requests
     gid = await shop.begin(plan("w", WAIT, for_ms=60_000), plan("b"), plan("c", after="b"))
     await shop.until("do b")
-    for name, why in (("w", "ends by itself"), ("c", "has not begun")):
+    for name, why in (("w", "ends automatically"), ("c", "has not begun")):
         with pytest.raises(Conflict, match=why):
             await requests.complete(gid, name)
     with pytest.raises(TooLarge, match="max_step_result_bytes"):
         await requests.complete(gid, "b", result=b"1" * (65 << 10))
     await requests.abort(gid, "enough", 5)
-    with pytest.raises(Conflict, match="ends by itself"):
+    with pytest.raises(Conflict, match="ends automatically"):
         await requests.complete(gid, "w", refused="no")
     gid = await shop.begin(plan("p", PIVOT), plan("r", RETRY, "p"))
     await shop.until("do r")

@@ -426,7 +426,7 @@ async def test_invalid_answers_do_not_abort_a_round(monkeypatch):
     shop = Participant(name="shop", url="http://127.0.0.1:1", batch=False)
     answers = await questions.known(shop, ["test-1-1", "test-1-2"])
     assert [answer.saga_ended for answer in answers.values()] == [True, False]
-    with pytest.raises(NoAnswer, match="a result that cannot be kept"):
+    with pytest.raises(NoAnswer, match="a result that cannot be stored"):
         await questions.known(shop, ["test-1-1"])
 
 
