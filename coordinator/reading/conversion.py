@@ -183,7 +183,7 @@ def _with_msgspec(hint: Any) -> Callable[[Any], Any]:
         return partial(enum_member, hint)  # msgspec supports no other values, such as Decimals
     if typing.get_origin(hint) is Literal and any(isinstance(each, Enum) for each in typing.get_args(hint)):
         return partial(enum_member, typing.get_args(hint))
-    if _has_misread_generic(hint) and (conversion := _part_by_part(hint)) is not None:
+    if _has_misread_generic(hint) and (conversion := _generic_part_by_part(hint)) is not None:
         return conversion
     try:
         described = msgspec.inspect.type_info(hint)
@@ -210,6 +210,27 @@ def _has_misread_generic(hint: Any) -> bool:
         return True
     has_generic_class = any(typing.Generic in getattr(kind, "__mro__", ()) for kind in classes if not is_pydantic(kind))
     return has_generic_class and any(map(model_variables, classes))
+
+
+def _generic_part_by_part(hint: Any) -> Callable[[Any], Any] | None:
+    """Like `_part_by_part`, but warns instead of raising, because msgspec may still read the class correctly."""
+    try:
+        if (conversion := _part_by_part(hint)) is not None:
+            return conversion
+        why = "only msgspec can build it"
+    except TypeError as error:
+        why = str(error)
+    _warn_of_generic_class(str(hint), why)
+    return None
+
+
+@cache
+def _warn_of_generic_class(name: str, why: str) -> None:
+    _log.warning(
+        "the fields of a generic class inside %s may arrive with the wrong types (%s); use a class that is not generic",
+        name,
+        why,
+    )
 
 
 def _part_by_part(hint: Any) -> Callable[[Any], Any] | None:

@@ -8,6 +8,7 @@ from dataclasses import InitVar, dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, StrEnum
+from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, Protocol, TypedDict, TypeVar
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
@@ -492,6 +493,18 @@ def test_the_keys_and_values_of_a_dict_subclass_are_converted_in_a_result(hint, 
         assert call(1).returns.restore(json_value(json_of(result)), None) == result
     with pytest.raises(TypeError, match="annotate it as a dict"):
         service(hint)
+
+
+def test_a_generic_class_that_msgspec_may_misread_is_reported(caplog):
+    @dataclass
+    class Job:
+        shift: Shift[str]
+        path: Path | None = None
+
+    shift = {"key": "a", "length": "b"}
+    for hint, value in ((Job, Job(shift)), (Slot[Shift[str]], Slot(shift))):
+        assert arrived(hint, value) == value
+        assert f"inside {hint} may arrive with the wrong types" in caplog.text
 
 
 def test_a_class_that_cannot_be_built_is_reported(caplog):
