@@ -8,7 +8,9 @@ the job's thread, but `branch.publish` and `branch.execute` do not, so that work
 from typing import Any, Final
 
 from ..calls.running import current_call
+from ..calls.sync_branch import SyncBranch
 from ..calls.write_history import Block, WriteHistory, Writes, entered_blocks
+from ..calls.write_recording import note_write
 
 _LOSS: Final = (
     "rolled back an atomic() block, which also undid the events or writes of another task: run the tasks one after the"
@@ -26,13 +28,21 @@ def watch_atomic_blocks(wrapper: Any) -> None:
         wrapper.savepoint_rollback = watch.roll_back
 
 
-def note_commit_hook() -> None:
-    """Records an async function's `on_commit` hook like a write, because another task's rollback would discard it."""
+def note_commit_hook(branch: object) -> None:
+    """Records an `on_commit` hook like a write, because another task's rollback would discard it too."""
     call = current_call.get()
-    if call is not None and call.history.position:
-        # The ORM's thread has the context of the job's task, but cannot tell whether that task works for a block.
-        blocks = entered_blocks.get() + call.history.delegating
-        call.history.add(Writes(call.history.position, blocks, is_certain=True))
+    if call is None or not call.history.position:
+        return
+    if isinstance(branch, SyncBranch):
+        branch.run(_note_on_loop)  # only its bridge knows which of the branch's blocks this thread has entered
+        return
+    # The ORM's thread has the context of the job's task, but cannot tell whether that task works for a block.
+    is_certain = all(block.is_left for block in call.history.delegating)
+    call.history.add(Writes(call.history.position, entered_blocks.get(), is_certain))
+
+
+async def _note_on_loop(branch: object) -> None:
+    note_write(branch)
 
 
 class _Watch:

@@ -67,7 +67,7 @@ def make_strict(function: Callable[..., Any], alias: str) -> frozenset[StrictAto
         if not isinstance(block, StrictAtomic):
             block, kind = copy.copy(block), type(block)  # other functions may share the original
             block.__class__ = (
-                StrictAtomic if kind is transaction.Atomic else type(kind.__name__, (StrictAtomic, kind), {})
+                StrictAtomic if kind is transaction.Atomic else type(kind.__name__, (kind, StrictAtomic), {})
             )
         found.add(block)
         return block
@@ -87,6 +87,8 @@ def _layers(function: Any) -> Iterator[Any]:
         yield from _layers(function.func)
     elif type(function) is MethodType:
         yield from _layers(function.__func__)
+    elif cells := _closure_of(function, transaction.atomic):
+        yield from _layers(cells["func"].cell_contents)  # a later `wraps` may have overwritten `__wrapped__`
     elif hasattr(function, "__wrapped__"):
         yield from _layers(function.__wrapped__)
     if inspect.isfunction(method := inspect.getattr_static(type(function), "__call__", None)):

@@ -17,7 +17,7 @@ from django.db.backends.signals import connection_created
 
 from ..calls.commit_hooks import after_commit
 from ..calls.outcomes import Refuse
-from .async_bridge import AsyncBridge, Bridge
+from .async_bridge import Bridge
 from .atomic_blocks import note_commit_hook, watch_atomic_blocks
 from .atomic_decorator import StrictAtomic
 from .driver import Driver
@@ -142,8 +142,7 @@ class Loan:
         assert self._driver is not None, "begin comes first"
         _require_callable(func)
         self._driver.pending.append(_Hook(as_tenant(self._alias, tenant_of(self._driver.wrapper), func), robust))
-        if isinstance(self._bridge, AsyncBridge):
-            note_commit_hook()
+        note_commit_hook(self._branch)
 
     def _on_default_commit(self, func: Callable[[], object], robust: bool = False) -> None:
         """Makes `on_commit` without `using` wait for the branch too. Django would run the hook at once."""

@@ -1137,9 +1137,14 @@ async def test_a_subclass_of_atomic_keeps_its_own_behavior(box):
             super().__enter__()
             box.tickets.create(show_id=1, order="audit")
 
+        def __exit__(self, *error):
+            transaction.set_rollback(box.tickets.filter(order="forbidden").exists(), box.alias)
+            super().__exit__(*error)
+
     @Audited(box.alias, savepoint=True, durable=False)
     def book(branch, gives_up: bool) -> None:
-        transaction.set_rollback(gives_up, box.alias)
+        if gives_up:
+            box.tickets.create(show_id=1, order="forbidden")
 
     assert (await box.step(book, gives_up=True)).reason.startswith("failed_transaction")
     assert isinstance(await box.step(book, gives_up=False), Done)
@@ -1172,3 +1177,28 @@ async def test_a_block_of_the_branch_cannot_silently_undo_another_tasks_django_w
 
     answer = await box.step(book)
     assert isinstance(answer, Done) if is_own else answer.reason.startswith("work_discarded")
+
+
+@on("postgres", "sqlite")
+async def test_an_atomic_block_cannot_silently_drop_another_tasks_hook(box):
+    async def work():
+        inside, block = asyncio.Event(), transaction.atomic(box.alias)
+
+        async def register():
+            await inside.wait()
+            await sync_to_async(transaction.on_commit)(lambda: None, box.alias)
+
+        other = asyncio.create_task(register())
+        await sync_to_async(block.__enter__)()
+        inside.set()
+        await other
+        await sync_to_async(block.__exit__)(LookupError, LookupError(), None)
+
+    async def coroutine(branch) -> None:
+        await work()
+
+    def plain(branch) -> None:
+        async_to_sync(work)()
+
+    for function in (coroutine, plain):
+        assert (await box.step(function)).reason.startswith("work_discarded")
