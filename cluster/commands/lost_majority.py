@@ -30,6 +30,7 @@ from ..replication.voters.voter_status import listed
 _GENERATION: Final = re.compile(r"^generation *=.*\n", re.MULTILINE)
 _CLUSTER: Final = re.compile(r"^cluster *=.*\n", re.MULTILINE)
 
+_MOUNTS: Final = Path("/proc/self/mountinfo")
 _NODE_DATA: Final = ("log", "generation")
 """The node's entries in its data directory. The log moves first, so that it is never left without its generation."""
 
@@ -201,9 +202,20 @@ def save_backup(remains: Remains, file: Path, *, now_ms: int) -> CopyHeader:
     return header
 
 
+def is_mount_point(path: Path) -> bool:
+    """Unlike `Path.is_mount`, this also recognizes a bind mount from the same file system."""
+    if path.is_mount():
+        return True
+    if not _MOUNTS.exists():
+        return False
+    name = os.fsencode(path.parent.resolve() / path.name)
+    escaped = re.sub(rb"[ \t\n\\]", lambda found: b"\\%03o" % ord(found[0]), name)
+    return any(line.split(b" ")[4] == escaped for line in _MOUNTS.read_bytes().splitlines())
+
+
 def must_stay(config: NodeConfig) -> bool:
     """Whether renaming the data directory would take away the node's disk, its TOML file, or a configured file."""
-    if config.data.is_symlink() or config.data.is_mount():
+    if config.data.is_symlink() or is_mount_point(config.data):
         return True
     data = config.data.resolve()
     needed = [path.absolute() for path in _paths_in(config) if path is not config.data]

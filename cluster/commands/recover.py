@@ -16,7 +16,17 @@ from ..local.cluster import LocalCluster, NotRunning
 from ..local.process import ProcessTrouble
 from ..response_checks import NODE, fits
 from .backup import add_wait, await_reconciliation, read_backup, status_lines, upload_backup, warn_of_doubtful_data
-from .lost_majority import Remains, backup_name, choose, examine, must_stay, note_generation, save_backup, set_aside
+from .lost_majority import (
+    Remains,
+    backup_name,
+    choose,
+    examine,
+    is_mount_point,
+    must_stay,
+    note_generation,
+    save_backup,
+    set_aside,
+)
 from .options import add_data, add_json, show_examples
 from .terminal import FAILED, OK, UNKNOWN, complain, print_json
 
@@ -99,12 +109,12 @@ def _moved(config: NodeConfig, aside: Path) -> str:
 def _check_separate_log(config: NodeConfig, advice: str) -> None:
     """Warn if the log is on a disk of its own. Raises `ProcessTrouble` if it could not be set aside."""
     log = config.data / "log"
-    if log.is_mount() and not log.is_symlink() and must_stay(config):
+    if is_mount_point(log) and not log.is_symlink() and must_stay(config):
         raise ProcessTrouble(
             f"{log} is a mount point, so it cannot be moved; nothing was changed. Mount that disk elsewhere, replace "
             f"{log} with a symbolic link to it, and run this command again"
         )
-    if log.is_symlink() or log.is_mount():
+    if log.is_symlink() or is_mount_point(log):
         kind = f"a symbolic link to {log.resolve()}" if log.is_symlink() else "a mount point"
         complain(f"warning: {log} is {kind}, which recovery does not recreate. {advice}", OK)
 

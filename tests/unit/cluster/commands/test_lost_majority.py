@@ -391,7 +391,9 @@ async def test_recovery_never_tries_to_move_a_mount_point(folders, tmp_path, cap
     file = tmp_path / "node.toml"
     file.write_text(TOML.replace(":7002", f":{second}").replace(":7003", f":{third}"))
     data = folders[0].data.rename(tmp_path / "data")
-    monkeypatch.setattr(Path, "is_mount", lambda path: path == data or (log_is_mounted and path == data / "log"))
+    mounts, points = tmp_path / "mountinfo", [data, data / "log"] if log_is_mounted else [data]
+    mounts.write_text("".join(f"40 25 8:1 /volume {point} rw - ext4 /dev/sda1 rw\n" for point in points))
+    monkeypatch.setattr("outlast.cluster.commands.lost_majority._MOUNTS", mounts)
     before = set(tmp_path.rglob("*"))
 
     status = await asyncio.to_thread(main, ["recover", "--force", "--config", str(file)])
