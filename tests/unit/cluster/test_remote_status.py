@@ -12,6 +12,7 @@ from tests.support.nodes import configs, running
 from tests.support.participants import ScriptedParticipant, http
 
 
+@pytest.mark.slow
 async def test_status_prefers_a_node_that_is_ready():
     async with running(configs()[0]) as node:
         view = (await node.call("GET", "/v1/cluster")).json
@@ -27,6 +28,7 @@ async def test_status_prefers_a_node_that_is_ready():
 
 
 @pytest.mark.parametrize("words", [["status"], ["tx", "list"], ["participants", "remove", "stock"]])
+@pytest.mark.slow
 async def test_a_redirect_is_an_error_that_names_its_target(words):
     async def redirect(request):
         return web.Response(status=301, headers={"Location": str(request.url.with_scheme("https"))})

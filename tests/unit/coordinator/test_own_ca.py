@@ -91,6 +91,7 @@ def test_a_single_node_needs_no_client_usage(tmp_path):
     assert Tls.load(install(tmp_path, [Issued("n1", ROOT, server_only=True)], nodes=("n1",))).rejection() is None
 
 
+@pytest.mark.slow
 def test_a_reload_is_refused_if_openssl_would_keep_the_old_type_of_key(tmp_path):
     with_rsa = Issued("n1", ROOT, has_rsa_key=True)
     config = install(tmp_path, [with_rsa])

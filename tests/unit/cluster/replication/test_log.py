@@ -180,6 +180,7 @@ async def test_only_the_leader_takes_proposals(raft: World) -> None:
     assert raft.machines[leader].commands == [b"first", b"last"]
 
 
+@pytest.mark.slow
 async def test_another_leads_when_the_leader_stops_and_nothing_is_lost(raft: World) -> None:
     acknowledged = []
     for round_ in range(3):

@@ -93,6 +93,7 @@ async def test_a_crash_while_the_header_is_written_leaves_a_new_node(tmp_path: P
     assert await lived(tmp_path) == [b"one"]
 
 
+@pytest.mark.slow
 async def test_every_flipped_bit_is_refused_and_nothing_is_truncated(tmp_path: Path) -> None:
     await lived(tmp_path, b"one", b"", b"ends in zeros\0\0")
     path = tmp_path / "commands.log"

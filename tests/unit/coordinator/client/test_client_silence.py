@@ -140,6 +140,7 @@ def test_a_leader_at_an_unknown_url_is_not_checked_repeatedly() -> None:
     virtually(main())
 
 
+@pytest.mark.slow
 def test_a_leader_without_power_is_also_left_at_once_when_some_transactions_are_always_slow() -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()

@@ -118,6 +118,7 @@ def test_a_thousand_calls_do_not_multiply_the_load(node: Node) -> None:
     virtually(main())
 
 
+@pytest.mark.slow
 def test_without_a_budget_retries_multiply_the_load(monkeypatch: pytest.MonkeyPatch) -> None:
     """What the test above must notice."""
     monkeypatch.setattr(Budget, "take", lambda *_: True)
@@ -180,6 +181,7 @@ def test_a_leader_change_fails_no_call(failover: Failover, within_s: float) -> N
     virtually(main())
 
 
+@pytest.mark.slow
 def test_a_thousand_concurrent_calls_fail_over() -> None:
     async def main() -> None:
         results = await many(Played(Failover(gone_s=0.01, election_s=0.3)).client())
@@ -393,6 +395,7 @@ def test_the_abort_is_returned_when_its_retry_cannot_start() -> None:
     virtually(main())
 
 
+@pytest.mark.slow
 def test_lock_conflict_retries_share_the_budget() -> None:
     """Nobody gets any lock: new transactions stay a tenth of the calls, besides the burst."""
 

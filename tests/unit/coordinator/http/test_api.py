@@ -923,6 +923,7 @@ async def test_a_participants_backlog_does_not_affect_others(null: Participant, 
         assert (await node.submit("slow", "quick")).status == 200
 
 
+@pytest.mark.slow
 async def test_a_stalled_participant_gets_few_new_transactions(
     null: Participant, scripted: ScriptedParticipant
 ) -> None:

@@ -116,6 +116,7 @@ async def test_a_backup_contains_every_outcome_that_the_node_has_reported(node, 
     assert set(copy.participants) == {"p"}
 
 
+@pytest.mark.slow
 async def test_concurrent_backups_are_limited():
     (config,) = configs()
     async with running(replace(config, limits=Limits(max_backups=1))) as node:

@@ -200,6 +200,7 @@ async def test_the_test_catches_a_leader_that_uses_its_wall_clock():
     assert sum(map(bool, found)) > 2
 
 
+@pytest.mark.slow
 async def test_time_passes_for_the_log_however_often_leaders_change():
     world = World()
     gid = Leader(world).end(Leader(world).begin())
@@ -236,6 +237,7 @@ async def test_a_key_stays_valid_for_most_of_a_day_despite_faults():
     assert leader.ask(gid)[0] is Verdict.APPLIED
 
 
+@pytest.mark.slow
 async def test_the_oldest_keys_expire_to_free_memory_but_never_before_their_transactions(monkeypatch):
     world = World(level=LASTING_KEYS)
     leader = Leader(world)
@@ -350,6 +352,7 @@ async def test_transactions_with_wall_clock_timestamps_expire_when_memory_is_sho
     assert not len(world.ledger)
 
 
+@pytest.mark.slow
 async def test_restored_transactions_age_from_the_time_of_the_restore():
     lost = World()
     for off_s in (HOUR_S, 0.0):
@@ -390,6 +393,7 @@ def test_snapshots_include_the_log_time():
     assert copy.time.to_plain() == ledger.time.to_plain() == [9, 5, [[0, 0], [5, 7], [9, -3]]]
 
 
+@pytest.mark.slow
 def test_no_command_produces_a_log_time_that_its_own_snapshot_rejects():
     rng = random.Random(3)
     strange = (0, -1, 2**63 - 1, -(2**63), LAST_MS, LAST_MS + 1, 5)

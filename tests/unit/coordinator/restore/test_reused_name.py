@@ -123,6 +123,7 @@ async def test_no_abort_is_presumed_for_a_prepared_branch_of_a_transaction_that_
         assert (status, outcome) == (404, None)
 
 
+@pytest.mark.slow
 async def test_the_doctor_reports_a_rejected_participant_until_it_is_replaced():
     async with served(NullManager()) as used, served(NullManager()) as unused:
         async with cluster(a=used) as node:
@@ -169,6 +170,7 @@ async def diagnosis(node):
     return [each["code"] for each in json.loads(output)["findings"]]
 
 
+@pytest.mark.slow
 async def test_a_participant_that_registers_with_another_database_raises_an_alarm(caplog):
     manager = InDatabase()
     async with served(manager) as url, cluster(a=url) as node:
@@ -225,6 +227,7 @@ async def test_a_new_sqlite_database_at_the_same_path_is_another_database(tmp_pa
     assert await identity() != first
 
 
+@pytest.mark.slow
 async def test_the_doctor_reports_a_participant_that_has_heard_from_a_higher_epoch():
     manager = NullManager()
     async with served(manager) as url, cluster(a=url) as node:

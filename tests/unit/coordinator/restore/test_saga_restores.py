@@ -307,6 +307,7 @@ def test_the_test_catches_a_restore_that_overlooks_lost_approvals(monkeypatch):
     assert lives(1500, approvals=True)["a client was told that it is committed, and it is undone"]
 
 
+@pytest.mark.slow
 def test_the_test_catches_a_restore_that_asks_no_participant():
     assert lives(300, asks=False)["undone, and a step remains"] >= 3
 

@@ -135,7 +135,7 @@ def test_an_event_with_the_id_of_a_delivered_one_raises_an_alarm(caplog: pytest.
         number = outbox.publish("placed", key="7")
         await world.delivered(number)
         outbox.outbox[number] = Row("paid", "7", time.time())  # the number determines the id
-        await eventually(lambda: said(caplog, "the event reuses an id"), within_s=2 * BLOCKED_S)
+        await eventually(lambda: said(caplog, "the event reuses an id"), within_s=2 * BLOCKED_S, pause_s=1)
         assert "belongs to one-" in caplog.text
         outbox.delivery[next(outbox.numbers), "stock"] = outbox.delivery.pop((number, "stock"))
         await world.delivered(1, 2)
@@ -156,7 +156,7 @@ def test_a_renamed_publisher_says_how_to_finish_its_deliveries(caplog: pytest.Lo
         await world.register("one", "orders.too", name="sales")
         await world.serve("orders.too", world.orders, name="sales", coordinators=(world.url("one"),))
         world.stock.refuses = lambda: False
-        await eventually(lambda: said(caplog, "this service's former name"), within_s=2 * BLOCKED_S)
+        await eventually(lambda: said(caplog, "this service's former name"), within_s=2 * BLOCKED_S, pause_s=1)
         await world.register("one", "orders.too", name="orders")
         await world.delivered(1, 2)
 
@@ -181,6 +181,7 @@ def test_a_new_listener_gets_the_events_of_a_key_in_order() -> None:
     play(main)
 
 
+@pytest.mark.slow
 def test_busy_keys_do_not_starve_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("outlast.participants.events.relay.UNDER_WAY_LIMIT", 2)
 
@@ -387,6 +388,7 @@ def test_events_wait_for_a_node_that_does_not_answer(caplog: pytest.LogCaptureFi
     play(main)
 
 
+@pytest.mark.slow
 def test_without_a_leader_events_wait_and_warnings_are_rate_limited(caplog: pytest.LogCaptureFixture) -> None:
     async def main(world: World) -> None:
         await world.services("one")

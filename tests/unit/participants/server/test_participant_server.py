@@ -897,6 +897,7 @@ async def test_a_coordinator_named_in_a_prepare_is_never_queried():
         assert not forged.asked
 
 
+@pytest.mark.slow
 async def test_branches_found_at_restart_are_queried_at_once():
     manager = Gated()
     manager.found = [InDoubt(gid=f"shop-1-{n}", branch="b", prepared_at=0.0) for n in range(200)]
@@ -933,6 +934,7 @@ async def test_a_coordinator_that_is_down_gets_one_query_at_a_time():
         assert node.asked.total() <= tried + 2000 + 2, "each was asked about once"
 
 
+@pytest.mark.slow
 async def test_queries_slow_down_without_outcomes_and_the_oldest_go_first():
     async with Coordinator(unknown) as node:
         limits = {"asks_at_once": 1, "asks_per_s": 2000, "ask_backoff_s": 30.0, "ask_backoff_cap_s": 30.0}

@@ -345,6 +345,7 @@ except AlreadyOpen:
 """
 
 
+@pytest.mark.slow
 def test_a_child_neither_keeps_nor_opens_its_parents_lock(tmp_path):
     """As of a pool of processes in a worker that is killed: another worker must take over."""
     words = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKS, str(tmp_path / "shop.db")]

@@ -343,6 +343,7 @@ async def test_committed_branches_have_the_same_effect_as_their_statements_run_d
     assert await complaints(tmp_path / "x.db", seed, 150) == []
 
 
+@pytest.mark.slow
 async def test_careless_votes_are_noticed(tmp_path, monkeypatch):
     careless(monkeypatch)
     assert await complaints(tmp_path / "x.db", 0, 300) != []

@@ -29,6 +29,7 @@ def test_nothing_durable_is_lost(first: int) -> None:
             raise AssertionError(f"seed {seed}") from error
 
 
+@pytest.mark.slow
 def test_random_runs_reach_every_kind_of_event() -> None:
     worlds = [live(seed) for seed in range(30)]
     calls = {what for world in worlds for what, _name in world.disk.history}
