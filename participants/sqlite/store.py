@@ -439,7 +439,7 @@ class Store:
             done = bool(together) and replay(self._db, together) is None
             if not self._db.in_transaction:
                 # The culprit is unknown. The manager reopens the database, and then applies each changeset separately.
-                raise apsw.AbortError("a statement has ended the whole transaction")
+                raise apsw.AbortError("applying a changeset rolled back the whole transaction")
             for key, redo in redos.items():
                 if done and key not in self._alone:
                     continue
