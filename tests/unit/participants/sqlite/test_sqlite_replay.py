@@ -228,7 +228,7 @@ async def test_a_write_that_bypassed_the_guard_harms_no_other_branch(tmp_path, c
         bad, good = [await bench.prepare(f"INSERT INTO r VALUES ({at}, '{at}')") for at in (1, 2)]
         bench.other.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
         bench.other.execute("INSERT INTO r VALUES (3, '1')")
-        with pytest.raises(Unavailable, match="ended the whole transaction"):
+        with pytest.raises(Unavailable, match="rolled back the whole transaction"):
             await bench.commit(bad, good)
         assert [type(answer) for answer in await bench.commit(bad, good)] == [Contradicted, Acked]
         assert bench.rows("SELECT id, t FROM r") == [(2, "2"), (3, "1")]
