@@ -252,6 +252,10 @@ def add_wait(command: argparse.ArgumentParser) -> None:
 
 def restore(arguments: argparse.Namespace) -> int:
     """Restore a backup into a new cluster, show the progress of the reconciliation, or exclude a participant."""
+    if arguments.file is not None and (arguments.status or arguments.without is not None):
+        # Not an error, because scripts may repeat the whole restore command with one of these options added.
+        option = "--status" if arguments.without is None else "--without"
+        complain(f"warning: {arguments.file} is ignored, because {option} does not restore a backup", OK)
     if arguments.without is not None:
         return with_nodes(arguments, _leave_out)
     if arguments.status:
@@ -396,6 +400,8 @@ def status_lines(found: dict[str, Any]) -> Iterator[str]:
         return
     if not found["open"]:
         yield "nothing is left to reconcile" + (f"; reconciled: {settled}" if any(found["settled"].values()) else "")
+        if found.get("fresh") is True:
+            yield "this cluster is empty: no backup has been restored into it"
         return
     yield (
         f"reconciling: {found['undecided']} undecided, {found['prepared']} prepared at participants; so far: {settled}"

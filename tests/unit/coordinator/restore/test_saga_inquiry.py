@@ -257,6 +257,23 @@ async def test_a_saga_that_only_an_excluded_participant_knows_to_be_cancelled_is
 
 
 @pytest.mark.slow
+async def test_the_status_of_a_restore_says_that_no_backup_was_restored(shops, capsys):
+    life = Shopping(shops)
+    life.generation = 1  # a later generation reports that it is waiting for a backup
+    async with life:
+        assert await asyncio.to_thread(main, ["restore", "monday.outlast", "--status", "--url", life.node.url]) == 0
+        before = capsys.readouterr()
+        assert "no backup has been restored" in before.out
+        assert "monday.outlast is ignored, because --status does not restore" in before.err
+    async with Shopping(shops) as life:
+        await life.restore()
+        assert await asyncio.to_thread(main, ["restore", "--status", "--url", life.node.url]) == 0
+        after = capsys.readouterr()
+        assert "no backup has been restored" not in after.out
+        assert "is ignored" not in after.err
+
+
+@pytest.mark.slow
 async def test_a_restore_soon_names_the_participant_that_it_waits_for(shops, capsys, monkeypatch):
     monkeypatch.setattr(backup, "_QUIET_S", 0.0)
     file = shops.folder / "backup.outlast"
