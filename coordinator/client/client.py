@@ -533,14 +533,21 @@ class Client:
     async def _latest_retained(self, key: str, numbers: range, patience_s: float | None) -> int | None:
         """The number of the latest attempt whose key is still valid. Posting an expired key would start a new saga."""
         latest = None
-        # Older nodes cannot search by key, and some roles may not. The submission then reports any real problem.
-        with suppress(InvalidRequest, NotAllowed):
+        try:
             for number in numbers[:MAX_SEARCHED_ATTEMPTS]:
                 # A slow compensation keeps its key valid, so keys can expire in any order.
                 if (found := await self._find(key_of_try(key, number), self._until(patience_s))) is not None:
                     latest = number
                     if not (found.aborted and found.retryable):
                         break
+        except (InvalidRequest, NotAllowed) as error:
+            # Older nodes cannot search by key, but can run the saga. The submission reports any other problem.
+            _log.warning(
+                "cannot search for earlier attempts of the saga with key %r, so the saga may run again if that key "
+                "has expired: %s",
+                key,
+                error,
+            )
         return latest
 
     async def _find(self, key: str, until_s: float) -> TransactionResult | None:

@@ -12,6 +12,7 @@ from outlast.coordinator.client import (
     Branch,
     Client,
     HooksPending,
+    InvalidRequest,
     OutcomeUnknown,
     Overloaded,
     TransactionAborted,
@@ -152,6 +153,13 @@ async def test_a_long_saga_is_found_after_the_keys_of_earlier_attempts_have_expi
         scripted.rule = honest
     third = await submit(key="order/try-3")
     assert (await submit(key=key, tries=5)).gid == third.gid
+
+
+async def test_a_long_saga_runs_with_a_warning_if_the_nodes_reject_the_search(client, monkeypatch, caplog):
+    fail_calls(client, monkeypatch, InvalidRequest("unknown parameter: key"), lookups=True)
+    txn = await client.submit(ORDER, protocol="saga", timeout_s=3 * 86_400, key="order", tries=5)
+    assert txn.committed
+    assert "may run again if that key has expired: unknown parameter: key" in caplog.text
 
 
 async def test_all_attempts_send_the_original_payload(client, scripted):
