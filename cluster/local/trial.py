@@ -148,9 +148,10 @@ def rehearse(
     Exceptions from the operation, its compensation or its confirm propagate, including the operation's `Refuse`.
     Issues a `UserWarning` if the operation changes no row, because an empty compensation would then pass too.
     """
-    for each in (meanwhile, but_for, may_leave, left_alone):
-        if isinstance(each, str | Mapping):
-            raise TypeError(f"{each!r} must be in a list")
+    lists = {"meanwhile": meanwhile, "but_for": but_for, "may_leave": may_leave, "left_alone": left_alone}
+    for option, value in lists.items():
+        if isinstance(value, str | Mapping | TypedBranch):
+            raise TypeError(f"{value!r} must be in a list: write {option}=[...]")
     __tracebackhide__ = True  # pytest shows the line of the test
     others = [json_of(each) for each in ([payload] if meanwhile is None else meanwhile)]
     try:

@@ -76,7 +76,7 @@ async def check(session: Session, *, connections: int, left_alone: frozenset[str
     if wrong is not None:
         raise Misconfigured(
             f"{wrong}; or, if no operation changes these tables, declare that with --leave-alone TABLE (left_alone in "
-            "Python)"
+            "Python, LEAVE_ALONE in Django)"
         )
 
 

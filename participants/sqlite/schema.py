@@ -333,5 +333,6 @@ def require_fit(unfit: Mapping[str, str], left_alone: Iterable[str]) -> None:
         found = "; ".join(f"table {name} {why}" for name, why in bad.items())
         options = " ".join(f"--leave-alone {shlex.quote(name)}" for name in bad)
         raise SchemaUnfit(
-            f"{found}. If no operation changes such a table, exclude it with {options} (left_alone in Python)"
+            f"{found}. If no operation changes such a table, exclude it with {options} "
+            "(left_alone in Python, LEAVE_ALONE in Django)"
         )

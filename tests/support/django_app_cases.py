@@ -276,6 +276,34 @@ def test_rehearse_finds_a_compensation_that_forgets_a_change(outlast_cluster, bo
     assert Show.objects.get().free_seats == 5
 
 
+@pytest.mark.django_db(databases=BOTH, transaction=True)
+def test_rehearse_explains_that_a_single_call_must_be_in_a_list():
+    with pytest.raises(TypeError, match=r"must be in a list: write meanwhile=\[\.\.\.\]"):
+        rehearse(take_seat.call(), meanwhile=take_seat.call())
+
+
+if connection.vendor != "postgresql":
+
+    @pytest.mark.django_db(databases=BOTH, transaction=True)
+    def test_leave_alone_allows_an_unsupported_table(settings, booking):
+        with connection.cursor() as cursor:
+            cursor.execute("CREATE TABLE legacy(id int)" + ("" if ON_SQLITE else " ENGINE=MyISAM"))
+        try:
+            with pytest.raises(Exception, match=r"legacy.*LEAVE_ALONE in Django"), local_cluster():
+                pass
+            settings.OUTLAST = {**settings.OUTLAST, "LEAVE_ALONE": ["legacy"]}
+            call = book.call(order="b1", show="hamlet", count=2)
+            rehearse(call, meanwhile=[])
+            with trial(seats) as run:
+                run.run(call)
+            with local_cluster():
+                assert client.submit([call], wait="ended").committed
+            assert Show.objects.get().free_seats == 3
+        finally:
+            with connection.cursor() as cursor:
+                cursor.execute("DROP TABLE legacy")
+
+
 def test_the_client_does_not_reach_the_development_cluster():
     with pytest.raises(ImproperlyConfigured, match="Use the fixture outlast_cluster"):
         client.submit([take_seat.call()])
