@@ -57,7 +57,7 @@ test-all: test test-rest  ## run the same tests as CI; docs/dev/TESTING.md lists
 test-rest: $(READY)  ## run the tests that make test leaves out
 	$(PYTEST) -n $(WORKERS) $(addprefix --only-slow-in=,$(QUICK))
 
-test-long: $(READY)  ## run every test, including the long ones that CI leaves out; do this before a release
+test-long: $(READY)  ## run CI's tests and the long ones; do this before a release
 	OUTLAST_LONG=1 $(PYTEST) -n $(WORKERS)
 
 test-tools: $(READY)  ## run only the tests of the commands, demo, doctor, chaos runs, fuzzers and checkers

@@ -110,9 +110,9 @@ class NotEmpty(Definite):
 
 
 class Gone(Definite):
-    """The transaction has expired, because its retention time is over."""
+    """The transaction's record has expired, or a restore has lost it. The transaction may have committed."""
 
-    code, status, title = "forgotten", 410, "Transaction expired"
+    code, status, title = "forgotten", 410, "Record no longer available"
 
 
 class TooLarge(Definite):
