@@ -1,11 +1,12 @@
-"""Notices a loop that changes one dict or list and passes it to several saga steps.
+"""Inspects the payloads of a saga, for example to notice a loop that changes one dict and passes it to several steps.
 
 A `Saga` cannot copy its payloads, because a program may fill them in after it has added the steps.
 """
 
+from collections.abc import Iterator
 from itertools import chain
 from operator import is_
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 
 class _Seen(NamedTuple):
@@ -27,7 +28,7 @@ class PayloadContents:
             container = ahead.pop()
             if not isinstance(container, dict | list | tuple):
                 continue
-            items = list(chain.from_iterable(container.items()) if isinstance(container, dict) else container)
+            items = _items(container)
             seen = self._seen.get(id(container))
             if seen is not None and seen.container is container:  # the IDs are stale in a copy of a saga
                 if seen.step == step:
@@ -38,3 +39,20 @@ class PayloadContents:
             self._seen[id(container)] = _Seen(container, items, step)
             ahead += items
         return affected
+
+
+def strings_in(payload: object) -> Iterator[str]:
+    """The strings in a payload's dicts, lists and tuples, including the keys."""
+    visited: set[int] = set()  # a payload that contains itself is rejected only when it is submitted
+    ahead = [payload]
+    while ahead:
+        part = ahead.pop()
+        if isinstance(part, str):
+            yield part
+        elif isinstance(part, dict | list | tuple) and id(part) not in visited:
+            visited.add(id(part))
+            ahead += _items(part)
+
+
+def _items(container: dict[Any, Any] | list[Any] | tuple[Any, ...]) -> list[object]:
+    return list(chain.from_iterable(container.items()) if isinstance(container, dict) else container)

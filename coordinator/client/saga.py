@@ -14,6 +14,7 @@ invalid one with `InvalidRequest` before anything starts.
 """
 
 import logging
+import re
 from collections.abc import ItemsView, Iterable, Iterator
 from typing import Any, Final, Generic, NoReturn, TypeVar, cast, overload
 
@@ -21,7 +22,7 @@ from ..reading.annotations import bare_types, fields_in, hint_of_part, omits_def
 from ..reading.conversion import Converter, describe
 from ..reading.json_text import Encodable, plain_copy
 from ..reading.references import MARK
-from .payload_contents import PayloadContents
+from .payload_contents import PayloadContents, strings_in
 from .results import Branch, TypedBranch
 
 _log = logging.getLogger(__name__)
@@ -35,6 +36,13 @@ _VALUE_METHODS: Final = (
     *("floordiv", "rfloordiv", "mod", "rmod"),
 )
 """The special methods that Python calls when a value is formatted, compared, tested or used in arithmetic."""
+
+_PLACEHOLDER_REPR: Final = re.compile(r"<placeholder for the result of step (?P<step>[\w.-]+)[ >]")
+
+_PLACEHOLDER_ADVICE: Final = (
+    "pass the placeholder unchanged in a later step's payload, and let that step's operation format it, compare it or "
+    "calculate with it"
+)
 
 
 class _Placeholder(Encodable):
@@ -59,13 +67,10 @@ class _Placeholder(Encodable):
         return {MARK: self._name} | ({"at": self._at} if self._at else {})
 
     def __repr__(self) -> str:
-        return f"<what {self._name} returned{f' at {self._at}' if self._at else ''}>"
+        return f"<placeholder for the result of step {self._name}{f' at {self._at}' if self._at else ''}>"
 
     def _unknown(self, *_: object) -> NoReturn:
-        raise TypeError(
-            f"{self!r} is not known before that step is done: pass it unchanged in a later step's payload, "
-            "and let that step's operation format it, compare it or calculate with it"
-        )
+        raise TypeError(f"{self!r} has no value until the saga runs: {_PLACEHOLDER_ADVICE}")
 
 
 for _method in _VALUE_METHODS:
@@ -111,8 +116,8 @@ class _TypedPlaceholder(_Placeholder):
         if Any in kinds:
             return self[name]
         raise AttributeError(
-            f"{self!r} is {' or '.join(map(describe, kinds))}, which has no field {name!r}. Methods and properties "
-            "are not available before that step is done"
+            f"{self!r} has the type {' or '.join(map(describe, kinds))}, which has no field {name!r}. Methods and "
+            "properties are not available before that step is done"
         )
 
     def __getitem__(self, key: str | int) -> "_TypedPlaceholder":
@@ -269,6 +274,7 @@ class Saga:
         branch: dict[str, Any] = {"branch": name, "kind": kind}
         if after is not None:
             branch["after"] = _names_in(after, name)
+        self._check_strings(name, fields.get("payload"), is_typed=isinstance(call, TypedBranch))
         if (other := self._contents.add(name, fields.get("payload"))) is not None:
             _log.warning(
                 "the saga steps %s and %s share a dict or list that was changed between them, so both will receive its "
@@ -280,6 +286,23 @@ class Saga:
         self._branches.append(branch)
         self._taken.add(name.lower())
         return TypedStep(name, call.returns) if isinstance(call, TypedBranch) else Step(name)
+
+    def _check_strings(self, step: str, payload: object, *, is_typed: bool) -> None:
+        """Report a placeholder that `repr` has turned into text, as happens when a list or dict is formatted.
+
+        `repr` itself cannot raise, because debuggers and logs need it. A plain payload gets only a warning, because
+        programs for version 0.2.0 may send such text on purpose.
+        """
+        for text in strings_in(payload):
+            if (found := _PLACEHOLDER_REPR.search(text)) and found["step"].lower() in self._taken:
+                problem = (
+                    f"the saga step {step} cannot receive the result of step {found['step']}, because its placeholder "
+                    f"was formatted into a string: {_PLACEHOLDER_ADVICE}"
+                )
+                if is_typed:
+                    raise TypeError(problem)
+                _log.warning("%s", problem)
+                return
 
     def _free_name(self, default: str) -> str:
         """`default`, with the lowest number appended that makes it unique if the name is already taken."""

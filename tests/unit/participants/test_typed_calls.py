@@ -126,7 +126,7 @@ def test_a_placeholder_has_only_the_fields_of_its_type():
     for use in (lambda: order.total, lambda: order.day.year, lambda: order.items[0].price):
         with pytest.raises(AttributeError, match="has no field"):
             use()
-    with pytest.raises(TypeError, match="is not known before that step is done"):
+    with pytest.raises(TypeError, match="has no value until the saga runs"):
         order.items[0].unit_price * 2
 
 

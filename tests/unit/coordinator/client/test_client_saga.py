@@ -7,7 +7,7 @@ from decimal import Decimal
 
 import pytest
 
-from outlast import Saga
+from outlast import Operations, Saga
 from outlast.coordinator.client import Conflict, Unavailable
 from outlast.coordinator.reading.json_text import json_of, json_value
 from tests.support.participants import Heard, http
@@ -75,7 +75,7 @@ def test_steps_at_one_participant_get_names_of_their_own():
 def test_any_part_of_a_result_can_be_referenced():
     stock = Saga().step("stock")
     assert json_value(json_of(stock["lines"][0]["a/b"]["c~d"])) == {"$result": "stock", "at": "/lines/0/a~1b/c~0d"}
-    assert repr(stock["lines"][0]) == "<what stock returned at /lines/0>"
+    assert repr(stock["lines"][0]) == "<placeholder for the result of step stock at /lines/0>"
     for odd in (-1, 1.5, None, True):
         with pytest.raises(TypeError, match="a part of a result"):
             stock[odd]
@@ -92,8 +92,27 @@ def test_any_part_of_a_result_can_be_referenced():
     ],
 )
 def test_using_a_result_placeholder_as_a_value_raises(use):
-    with pytest.raises(TypeError, match="<what stock returned at /sku> is not known before that step is done"):
+    with pytest.raises(TypeError, match="step stock at /sku> has no value until the saga runs"):
         use(Saga().step("stock")["sku"])
+
+
+@pytest.mark.parametrize("as_text", [repr, lambda each: f"receipts {[each]}", lambda each: str({"id": each["id"]})])
+def test_a_placeholder_that_was_formatted_into_a_string_is_reported(as_text, caplog):
+    @Operations("mail").operation
+    def send(branch, lines: list[str]) -> None: ...
+
+    plan = Saga()
+    stock = plan.step("Stock.eu-1")
+    text = as_text(stock)
+    with pytest.raises(TypeError, match=r"step mail cannot receive the result of step Stock\.eu-1"):
+        plan.retry(send.call(lines=[text]))
+
+    assert plan.retry(send.call(lines=[stock["id"]])).name == "mail"
+    Saga().retry(send.call(lines=[text]))  # another saga may quote the text, for example in an error report
+    assert caplog.text == ""
+
+    plan.retry("mail", {"lines": [text]})
+    assert "was formatted into a string" in caplog.text
 
 
 def test_a_step_can_be_compared_hashed_copied_and_used_as_a_boolean():
@@ -103,10 +122,10 @@ def test_a_step_can_be_compared_hashed_copied_and_used_as_a_boolean():
     assert stock != money and stock != None  # noqa: E711, PT018
     assert {stock, money, stock} == {money, stock}
     for result in (copy.deepcopy(stock), pickle.loads(pickle.dumps(stock["a"]))):
-        assert repr(result).startswith("<what stock returned")
-    with pytest.raises(TypeError, match="is not known before"):
+        assert repr(result).startswith("<placeholder for the result of step stock")
+    with pytest.raises(TypeError, match="has no value until"):
         str(stock)
-    with pytest.raises(TypeError, match="is not known before"):
+    with pytest.raises(TypeError, match="has no value until"):
         bool(stock["a"])
 
 
