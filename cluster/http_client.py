@@ -40,6 +40,7 @@ _EXPIRED: Final = 10
 """OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED."""
 
 _EARLIER_TRY: Final = "an earlier attempt has an unknown result and may have taken effect"
+_MAY_BE_DONE: Final = "the outcome is unknown, and the request may have taken effect"
 
 _RNG: Final = random.Random()  # noqa: S311  # jitter, not cryptography
 
@@ -253,7 +254,7 @@ class Caller:
         tries = refusals = 0
         perhaps_heard = perhaps_done = False
         changes = method not in ("GET", "HEAD")
-        said = skipped = ""
+        rejection = skipped = ""
         urls = list(self.urls)
         least_s = _LEAST_TRY_S
         while urls:
@@ -281,7 +282,7 @@ class Caller:
                     self.last_responder = url
                     return _conclusive(last, perhaps_done=perhaps_done)
                 perhaps_done |= changes and may_have_been_done(last.status, last.code)
-                said = f"; a node had responded earlier: {last.trouble}"
+                rejection = last.trouble
                 if last.code == "not_known_yet":
                     # Nodes wait before they send this. A shorter attempt would make a healthy node look unresponsive.
                     least_s = _LEAST_TRY_S + left_s - (deadline_s - time.monotonic())
@@ -302,16 +303,27 @@ class Caller:
             return _conclusive(last, perhaps_done=perhaps_done)
         if skipped and not isinstance(last, BadCertificate):
             last = type(last)(f"{last}{skipped}")  # a wrong CA must not hide behind a node that is down
+        if perhaps_done and rejection:
+            # The rejection may say that it had no effect, which covers only that attempt.
+            raise Unreachable(f'{_MAY_BE_DONE}: {last}; another attempt got the response "{rejection}"') from last
         if perhaps_heard:
+            said = f"; a node had responded earlier: {rejection}" if rejection else ""
             raise Unreachable(f"{last}{said}") from last
         raise last
 
 
 def _conclusive(answer: ApiResponse, *, perhaps_done: bool) -> ApiResponse:
-    """Return `answer`, or raise `Unreachable` if it rejects a request that an earlier attempt may have executed."""
+    """Return `answer`, or raise `Unreachable` if it rejects a request that an earlier attempt may have executed.
+
+    A 503 is returned even then, but its message gains a warning, because the node knows only of its own attempt.
+    """
     refuses = answer.status >= 400 and answer.status != 503
     if perhaps_done and refuses and not rules_out_earlier_tries(answer.status, answer.code):
         raise Unreachable(f"{_EARLIER_TRY}; then a node said: {answer.trouble}")
+    is_definite_503 = answer.status == 503 and not may_have_been_done(answer.status, answer.code)
+    if perhaps_done and is_definite_503 and isinstance(answer.body, dict):
+        detail = f'{_EARLIER_TRY}; the last attempt got the response "{answer.trouble}"'
+        return answer._replace(body=answer.body | {"detail": detail})
     return answer
 
 

@@ -874,6 +874,31 @@ async def test_an_earlier_response_is_reported_when_the_last_attempt_times_out(m
             await caller.anywhere("GET", "/x", within_s=5)
 
 
+@pytest.mark.usefixtures("hurried")
+@pytest.mark.parametrize(
+    ("first", "later", "is_unknown"),
+    [("timeout", "rejection", True), ("rejection", "timeout", True), ("rejection", "rejection", False)],
+)
+async def test_one_rejected_attempt_does_not_hide_another_that_may_have_committed(
+    monkeypatch, first, later, is_unknown
+):
+    attempts = [first]
+
+    async def once(self, method, url, **_):
+        if (attempts.pop() if attempts else later) == "timeout":
+            raise Unreachable(f"{url} did not answer")
+        return calls.ApiResponse(503, {"code": "no_leader", "detail": "This attempt had no effect"})
+
+    monkeypatch.setattr(Caller, "once", once)
+    async with Caller(["http://127.0.0.1:9"]) as caller:
+        try:
+            message = (await caller.anywhere("POST", "/x", within_s=5)).trouble
+        except Unreachable as error:
+            message = str(error)
+    assert "This attempt had no effect" in message
+    assert ("may have taken effect" in message) == is_unknown
+
+
 async def test_the_caller_honors_retry_after(fake: tuple[FakeNode, str], monkeypatch: pytest.MonkeyPatch) -> None:
     slept: list[float] = []
     now_s = 0.0
