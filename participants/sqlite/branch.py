@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import apsw
 
@@ -335,6 +335,14 @@ class _Cursor(apsw.Cursor):
 
     branch: SqliteBranch
 
+    @property
+    def rowcount(self) -> NoReturn:
+        raise _only_in_sqlite3("rowcount", "changes")
+
+    @property
+    def lastrowid(self) -> NoReturn:
+        raise _only_in_sqlite3("lastrowid", "last_insert_rowid")
+
     def watch_rows(self) -> None:
         """Makes this a `_RowWatchingCursor`. That is not the default, because it reads rows several times slower."""
         self.__class__ = _RowWatchingCursor
@@ -383,6 +391,13 @@ class _RowWatchingCursor(_Cursor):
         except apsw.ConstraintError as error:
             self.branch.note_failure(error)
             raise
+
+
+def _only_in_sqlite3(attribute: str, function: str) -> AttributeError:
+    return AttributeError(
+        f"a SQLite branch uses APSW, whose cursors have no {attribute}: add RETURNING to the statement, or call "
+        f'branch.one("SELECT {function}()")[0] directly after it'
+    )
 
 
 def locked_table(error: BaseException | None) -> str | None:

@@ -5,10 +5,12 @@ from contextlib import asynccontextmanager, closing
 import apsw
 import pytest
 
+from outlast import Operations
 from outlast.coordinator.protocol.messages import Contradicted, Prepared
 from outlast.participants.sqlite import work
 from outlast.participants.sqlite.schema import as_stored, read_tables
 from outlast.participants.sqlite.scripts import run_first
+from outlast.testing import trial
 from tests.unit.participants.sqlite.bench import SCHEMA, SPEND, Bench
 
 CLAUSES = """
@@ -129,3 +131,20 @@ async def test_a_delete_from_a_rebuilt_table_fails_only_its_own_commit(tmp_path)
         vote = await bench.prepare("DELETE FROM seat")
         bench.rows("DROP TABLE seat; CREATE TABLE seat(id INT, v INTEGER PRIMARY KEY)")
         assert isinstance(await bench.commit(vote.gid), Contradicted)
+
+
+@pytest.mark.parametrize(
+    ("attribute", "function", "expected"), [("rowcount", "changes", 2), ("lastrowid", "last_insert_rowid", 8)]
+)
+def test_a_cursor_attribute_of_sqlite3_names_a_query_that_works(tmp_path, attribute, function, expected):
+    operations = Operations()
+
+    @operations.operation
+    def add_seats(branch):
+        cursor = branch.execute("INSERT INTO seat VALUES (7, 7), (8, 8)")
+        with pytest.raises(AttributeError, match=f"SELECT {function}"):
+            getattr(cursor, attribute)
+        return branch.one(f"SELECT {function}()")[0]
+
+    with trial(tmp_path / "seats.db", operations, first_schema=CLAUSES) as tried:
+        assert tried.run({"op": "add_seats"}) == expected
