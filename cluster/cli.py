@@ -25,7 +25,7 @@ from .local.process import ProcessTrouble
 from .startup import collect_garbage_less_often
 
 COMMANDS: Final = {
-    "init": ("init", "create a starter project: a service, a client, and a test that kills the leader"),
+    "init": ("init", "create a starter project: two services, a client, and a test that kills the leader"),
     "up": ("local", "start a local cluster and run it until Ctrl-C"),
     "status": ("local", "show the nodes and the leader; exit status 0 if there is a leader"),
     "kill": ("local", "send SIGKILL to one process of the local cluster"),

@@ -519,7 +519,7 @@ def refusal_of(error: BaseException, about: BranchId | str) -> Refuse:
     if isinstance(about, BranchId):
         remember(about, error)
         about = f"branch {about.branch} of {about.gid}"
-    _log.error("the work of %s failed", about, exc_info=error)
+    _log.error("unhandled exception in %s", about, exc_info=error)
     refusal = Refuse(OPERATION_FAILED)
     refusal.__cause__ = error
     return refusal

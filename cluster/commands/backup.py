@@ -246,7 +246,7 @@ def restore_arguments(command: argparse.ArgumentParser) -> None:
 
 def add_wait(command: argparse.ArgumentParser) -> None:
     """Adds `--wait`, the timeout for `await_reconciliation`."""
-    what = "seconds to wait for the reconciliation to finish (%(default)g)"
+    what = "seconds to wait for the reconciliation to finish (default: %(default)g)"
     command.add_argument("--wait", type=an_amount, default=60.0, metavar="S", help=what)
 
 

@@ -82,7 +82,11 @@ def certs_arguments(command: argparse.ArgumentParser) -> None:
         "--roles", action="store_true", help="give every caller and participant its own token and the least privilege"
     )
     command.add_argument(
-        "--days", type=a_count, default=825, metavar="N", help="days until the certificates expire (%(default)s)"
+        "--days",
+        type=a_count,
+        default=825,
+        metavar="N",
+        help="days until the certificates expire (default: %(default)s)",
     )
     command.add_argument("--renew", action="store_true", help="replace existing certificates, keys and callers' tokens")
     add_json(command)

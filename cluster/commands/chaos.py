@@ -30,14 +30,14 @@ def chaos_arguments(command: argparse.ArgumentParser) -> None:
         type=an_amount,
         default=2.0,
         metavar="N",
-        help="duration of the load and the faults, at most 30 (%(default)g)",
+        help="duration of the load and the faults, at most 30 (default: %(default)g)",
     )
     command.add_argument(
         "--seed",
         type=a_count,
         default=1,
         metavar="N",
-        help="determines the faults and the requests (%(default)s)",
+        help="determines the faults and the requests (default: %(default)s)",
     )
     command.add_argument(
         "--faults",
@@ -45,7 +45,9 @@ def chaos_arguments(command: argparse.ArgumentParser) -> None:
         metavar="KINDS",
         help="faults to inject, described in `outlast help CLI` (default: %(default)s)",
     )
-    command.add_argument("--rate", type=an_amount, default=20.0, metavar="N", help="customers per second (%(default)g)")
+    command.add_argument(
+        "--rate", type=an_amount, default=20.0, metavar="N", help="customers per second (default: %(default)g)"
+    )
     command.add_argument(
         "--report", type=a_path, metavar="DIR", help="keep the history and the report in this new or empty directory"
     )

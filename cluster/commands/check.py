@@ -66,7 +66,7 @@ def check_arguments(command: argparse.ArgumentParser) -> None:
         type=an_amount,
         default=30.0,
         metavar="SECONDS",
-        help="how long to wait for a valid response, an outcome query or a command (%(default)g)",
+        help="how long to wait for a valid response, an outcome query or a command (default: %(default)g)",
     )
     command.add_argument(
         "--keep-going",

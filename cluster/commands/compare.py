@@ -48,7 +48,9 @@ def compare_arguments(command: argparse.ArgumentParser) -> None:
         metavar="NAMES",
         help=f"one or more of {faults} (default: all)",
     )
-    command.add_argument("--seeds", type=a_count, metavar="N", help="runs per protocol and fault (5, or 1 with --real)")
+    command.add_argument(
+        "--seeds", type=a_count, metavar="N", help="runs per protocol and fault (default: 5, or 1 with --real)"
+    )
     command.add_argument(
         "--seed",
         type=a_count,

@@ -34,10 +34,14 @@ def demo_arguments(command: argparse.ArgumentParser) -> None:
         "--protocol",
         choices=PROTOCOLS,
         default="2pc",
-        help="the checkouts' protocol: two-phase commit, TCC (reservations), sagas or events (%(default)s)",
+        help="the checkouts' protocol: two-phase commit, TCC (reservations), sagas or events (default: %(default)s)",
     )
-    command.add_argument("--seconds", type=an_amount, default=14.0, help="how long to run checkouts (%(default)g)")
-    command.add_argument("--rate", type=an_amount, default=30.0, metavar="N", help="checkouts per second (%(default)g)")
+    command.add_argument(
+        "--seconds", type=an_amount, default=14.0, help="how long to run checkouts (default: %(default)g)"
+    )
+    command.add_argument(
+        "--rate", type=an_amount, default=30.0, metavar="N", help="checkouts per second (default: %(default)g)"
+    )
     command.add_argument(
         "--participants",
         choices=tuple(PARTICIPANTS),

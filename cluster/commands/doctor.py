@@ -68,7 +68,7 @@ def doctor_arguments(command: argparse.ArgumentParser) -> None:
         type=an_amount,
         default=60.0,
         metavar="S",
-        help="seconds after which a prepared branch or an unfinished transaction is reported (%(default)g)",
+        help="seconds after which a prepared branch or an unfinished transaction is reported (default: %(default)g)",
     )
     add_participant_access(command)
     add_nodes(command)

@@ -77,4 +77,4 @@ def _what(event: dict[str, Any], now: float) -> str:
             return f"due at {_time(event['due_at'])}"
     why = "" if event["why"] is None else f": {event['why']}"
     gid = "" if event["gid"] is None else f"  [{event['gid']}]"
-    return f"not done for {lasting(now - (due_s or began_s or now))}{batch}{why}{gid}"
+    return f"pending for {lasting(now - (due_s or began_s or now))}{batch}{why}{gid}"

@@ -83,7 +83,7 @@ def up_arguments(command: argparse.ArgumentParser) -> None:
         "--nodes",
         type=_odd,
         metavar="N",
-        help="the number of nodes, which must be odd (3); a single node has no replication",
+        help="the number of nodes, which must be odd (default: 3); a single node has no replication",
     )
     command.add_argument(
         "--port", type=_port, metavar="BASE", help="use consecutive ports starting at BASE, instead of free ones"
@@ -292,7 +292,7 @@ def status_arguments(command: argparse.ArgumentParser) -> None:
         "outlast status --url https://host1:7001 --ca ca.pem --token-file caller-admin.token",
     )
     command.add_argument(
-        "--wait", type=an_amount, default=2.0, metavar="S", help="seconds to wait for a leader (%(default)g)"
+        "--wait", type=an_amount, default=2.0, metavar="S", help="seconds to wait for a leader (default: %(default)g)"
     )
     add_nodes(command)
 
@@ -462,7 +462,10 @@ def _judge(cluster: LocalCluster, members: list[str], empty: list[str], leader: 
         # The former leader may not have noticed yet.
         down = next(node for node in members if node not in running)
         hint = f"start one with `outlast start {down} --data {shlex.quote(str(data))}`"
-        return complain(f"{needed} of {len(members)} nodes are needed, but only {len(running)} running; {hint}", FAILED)
+        verb = "is" if len(running) == 1 else "are"
+        return complain(
+            f"{needed} of {len(members)} nodes are needed, but only {len(running)} {verb} running; {hint}", FAILED
+        )
     return OK if leader is not None else complain(f"there is no leader yet; {_TRY_AGAIN}", FAILED)
 
 

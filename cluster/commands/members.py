@@ -54,7 +54,7 @@ def members_arguments(command: argparse.ArgumentParser) -> None:
             type=an_amount,
             default=600.0,
             metavar="S",
-            help="seconds to wait for a node to catch up (%(default)g)",
+            help="seconds to wait for a node to catch up (default: %(default)g)",
         )
         add_nodes(action)
 
@@ -72,8 +72,8 @@ async def _remove(arguments: argparse.Namespace, caller: Caller) -> int:
     left = set(voters(cluster)).difference(nodes)
     if len(left) < min(LEAST, len(voters(cluster))):
         why = (
-            f"only {len(left)} would remain, but at least {LEAST} voters are required: add others first. Nothing "
-            "was changed"
+            f"at least {LEAST} voters are required, but this removal would leave {len(left)}. Add other nodes first. "
+            "Nothing was changed"
         )
         return complain(why, FAILED)
     # Remove unreachable nodes first, since no majority depends on them. Remove the leader last, so that leadership

@@ -97,7 +97,7 @@ def add_data(command: argparse.ArgumentParser) -> None:
         type=a_path,
         default=_OMITTED_DATA,
         metavar="DIR",
-        help="the local cluster's directory (%(default)s)",
+        help="the local cluster's directory (default: %(default)s)",
     )
 
 

@@ -162,7 +162,7 @@ def participant_arguments(command: argparse.ArgumentParser) -> None:
         "--host",
         type=a_host,
         default="127.0.0.1",
-        help="the address to listen on (%(default)s); non-loopback addresses require TLS and a token",
+        help="the address to listen on (default: %(default)s); non-loopback addresses require TLS and a token",
     )
     command.add_argument("--port", type=a_port, default=0, help="the port to listen on; 0 picks a free one")
     command.add_argument(

@@ -294,7 +294,9 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
         is_new = {says["role"] for says in said} == {"joining"}
         needed = "a new cluster needs all of them to form" if is_new else f"{majority} are needed"
         why = (
-            f"{', '.join(empty)} started without data" if empty else f"{answering} of {size} nodes answer, and {needed}"
+            f"{', '.join(empty)} started without data"
+            if empty
+            else f"{answering} of {size} nodes responded, and {needed}"
         )
         yield finding(
             "cluster",
@@ -539,7 +541,7 @@ def restart(facts: ClusterFacts) -> Restart:
             missing = ", ".join(node.url for node in facts.nodes if node.says is None)
             why = f"there is no leader, so start the nodes that are down ({missing}). Leave the other nodes running"
             return Restart(helps=True, why=why)
-        return Restart(helps=False, why="there is no leader although all nodes answer: they cannot reach each other")
+        return Restart(helps=False, why="there is no leader although all nodes respond: they cannot reach each other")
     if facts.unfinished is None:
         if not any(node.says and node.says["node"] == facts.leader for node in facts.nodes):
             why = f"the leader {facts.leader} does not answer. If you stop it, another node takes over"

@@ -241,6 +241,6 @@ def unknown_participant(name: str) -> Unprocessable:
     """The participant is not registered."""
     return Unprocessable(
         f"participant {name!r} is not registered; no transaction was started. "
-        f"Register it with PUT /v1/participants/{name}",
+        f"Register it with PUT /v1/participants/{name}, or with `outlast participants register`",
         code="unknown_participant",
     )

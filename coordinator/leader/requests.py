@@ -263,8 +263,8 @@ class Requests:
             new.older_hash is None or not is_request(holder, await aside(size, new.older_hash))
         ):
             raise Unprocessable(
-                f"this Idempotency-Key belongs to {holder.gid}, which was submitted with another body; nothing was "
-                "begun",
+                f"this Idempotency-Key belongs to {holder.gid}, which was submitted with a different request body; "
+                "no transaction was started",
                 code="idempotency_key_reused",
             )
         if holder.named and (new.opener is None or new.opener != holder.opener):

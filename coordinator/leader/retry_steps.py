@@ -55,8 +55,8 @@ def require_known(steps: Sequence[BranchPlan], participants: Mapping[str, Partic
 def _unknown_operation(step: BranchPlan, name: str, participant: Participant) -> Unprocessable:
     similar = get_close_matches(name, participant.operations, n=1)
     return Unprocessable(
-        f"retry step {step.name!r} could never finish, because {participant.name} has no operation {name!r}; nothing "
-        f"was begun. {f'Did you mean {similar[0]!r}? ' if similar else ''}If the operation is new, deploy and "
-        f"register {participant.name} first",
+        f"retry step {step.name!r} could never finish, because {participant.name} has no operation {name!r}; no "
+        f"transaction was started. {f'Did you mean {similar[0]!r}? ' if similar else ''}If the operation is new, "
+        f"deploy and register {participant.name} first",
         code="unknown_operation",
     )

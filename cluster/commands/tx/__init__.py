@@ -78,7 +78,7 @@ def tx_arguments(command: argparse.ArgumentParser) -> None:
             summary_arguments,
         ),
         ("abort", "abort a transaction or cancel a saga; exit status 0 if it is aborted", abort_arguments),
-        ("complete", "complete or refuse a saga step that its participant has only started", _complete_arguments),
+        ("complete", "complete or refuse a saga step that is waiting for approval or a result", _complete_arguments),
         ("address", "create a signed link with which someone without a token can complete a step", address_arguments),
         ("resolve", "record that a branch of a decided transaction was resolved manually", resolve_arguments),
         (
@@ -114,17 +114,20 @@ def _submit_arguments(command: argparse.ArgumentParser) -> None:
     )
     body = command.add_argument("--body", metavar="FILE", help="a file with the whole JSON request body; - reads stdin")
     keep_name(command, "--file", body)
-    command.add_argument("--wait", choices=("none", "decided", "ended"), help="the stage to wait for (decided)")
+    command.add_argument(
+        "--wait", choices=("none", "decided", "ended"), help="the stage to wait for (default: decided)"
+    )
     command.add_argument(
         "--timeout",
         type=a_timeout,
         metavar="S",
-        help="abort if still undecided after this many seconds, or a duration such as 2h (10)",
+        help="abort if still undecided after this many seconds, or a duration such as 2h (default: 10, plus a "
+        "saga's delays and step timeouts)",
     )
     command.add_argument(
         "--key", type=_a_new_key, help="idempotency key; identifies one transaction for up to 20 hours"
     )
-    command.add_argument("--protocol", help="the commit protocol: 2pc or saga (2pc)")
+    command.add_argument("--protocol", help="the commit protocol: 2pc or saga (default: 2pc)")
 
 
 def _a_new_key(text: str) -> str:

@@ -21,7 +21,11 @@ def address_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument("gid", type=a_gid)
     command.add_argument("branch", type=a_text, metavar="BRANCH", help="the name of the step")
     command.add_argument(
-        "--valid", type=a_duration, default="1d", metavar="TIME", help="how long the link is valid (%(default)s)"
+        "--valid",
+        type=a_duration,
+        default="1d",
+        metavar="TIME",
+        help="how long the link is valid (default: %(default)s)",
     )
 
 

@@ -73,8 +73,8 @@ async def _find(events: dict[str, dict[str, Any]], arguments: argparse.Namespace
         return OK
     if pending := await _undelivered(arguments, caller, stuck=False):
         return complain(
-            "nothing was given up: the matching events are not stuck yet, because they have not failed for "
-            f"stuck_after_s (5 minutes by default): {some(map(_described, pending.values()))}",
+            "nothing was given up: the matching events are not stuck yet, because they have been failing for "
+            f"less than stuck_after_s (5 minutes by default): {some(map(_described, pending.values()))}",
             FAILED,
         )
     if arguments.participant is not None:

@@ -157,10 +157,11 @@ def listing_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--heuristic",
         action="store_true",
-        help="only transactions that a participant contradicts, an operator resolved, or a restore left in doubt",
+        help="only transactions with a heuristic outcome: a participant did not follow the decision, an operator "
+        "resolved a branch manually, or a restore left the outcome in doubt",
     )
     command.add_argument(
-        "--limit", type=a_count, default=20, help="the maximum number of transactions to list (%(default)s)"
+        "--limit", type=a_count, default=20, help="the maximum number of transactions to list (default: %(default)s)"
     )
     command.add_argument("--after", type=a_gid, metavar="GID", help="continue the list after this transaction")
 

@@ -216,7 +216,7 @@ async def test_a_saga_goes_on_when_a_service_with_a_defect_is_repaired_and_resta
     plan.pivot("orders", parcel["payload"], name="parcel")
     plan.retry("orders", letter["payload"], name="letter")
     world.of_payments("CREATE TRIGGER defect BEFORE INSERT ON charge BEGIN SELECT * FROM forgotten; END")
-    world.expected_lines += ["the work of branch money", "no such table: main.forgotten"]
+    world.expected_lines += ["unhandled exception in branch money", "no such table: main.forgotten"]
     told = await world.begin(order, plan)
 
     async def is_stuck() -> bool:

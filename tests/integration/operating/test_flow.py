@@ -44,7 +44,7 @@ async def test_an_order_that_hangs_is_found_by_its_number(tmp_path: Path, capsys
             assert out.count("placed") == 4
             assert out.count("orders > stock") == 4
             assert "done after" in lines["placed"]
-            assert "not done for" in out
+            assert "pending for" in out
             assert "waiting for an earlier event" in out
             assert "due at" in out
             assert "the topic has no subscribers" in lines["lost"]

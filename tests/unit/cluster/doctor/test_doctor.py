@@ -302,7 +302,7 @@ def test_nodes_in_trouble(facts, code, status, helps):
 
 def test_a_new_cluster_waits_for_all_its_nodes():
     facts = facts_of(says("n1", None, role="joining"), says("n2", None, role="joining"), None)
-    assert "2 of 3 nodes answer, and a new cluster needs all of them to form" in judged(facts).findings[0].what
+    assert "2 of 3 nodes responded, and a new cluster needs all of them to form" in judged(facts).findings[0].what
 
 
 def older(node):
