@@ -216,10 +216,10 @@ class Caller:
     async def _unreachable(self, url: str, error: Exception, silence: str) -> Unreachable:
         origin = _origin(url)
         if speaks_no_tls(error):
-            return OtherScheme(f"{origin} speaks http, not https: write http{origin.removeprefix('https')}")
+            return OtherScheme(f"{origin} speaks http, not https: use http{origin.removeprefix('https')}")
         connected = not isinstance(error, aiohttp.ClientConnectorError | TimeoutError)
         if connected and origin.startswith("http:") and origin not in self._heard and await _speaks_tls(url):
-            return OtherScheme(f"{origin} speaks https, not http: write https{origin.removeprefix('http')}")
+            return OtherScheme(f"{origin} speaks https, not http: use https{origin.removeprefix('http')}")
         failure = _unreachable(url, error, silence)
         if isinstance(failure, BadCertificate):
             self.distrusted[origin] = failure

@@ -121,7 +121,7 @@ async def _serve(config: NodeConfig, tls: Tls, clock: Clock, *, rejoin: bool, tr
     await over.wait()
     if fatal:
         # This node's memory cannot be trusted any more; the other nodes take over from what is on disk.
-        _log.critical("node %s stops: %s", config.node, fatal[0])
+        _log.critical("node %s is exiting: %s", config.node, fatal[0])
         return 1
     _log.info("node %s is stopping", config.node)
     await node.stop()

@@ -124,7 +124,8 @@ def parse_callers(text: str) -> Callers:
 def _caller(name: str, table: Mapping[str, object]) -> Caller:
     require(
         len(name) <= MAX_NAME and _NAME.fullmatch(name) is not None,
-        f"{name[:MAX_NAME]!r} cannot name a caller: use at most {MAX_NAME} letters, digits and inner . _ @ - or spaces",
+        f"{name[:MAX_NAME]!r} is not a valid caller name: use at most {MAX_NAME} letters, digits, spaces and the "
+        "characters . _ @ -, and begin and end with a letter or digit",
     )
     require(name != CLUSTER_CALLER, f"the name {CLUSTER_CALLER} is reserved for the tokens in token_file")
     for setting, value in table.items():

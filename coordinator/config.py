@@ -199,7 +199,7 @@ class NodeConfig:
         )
         ids = [peer.id for peer in self.nodes]
         require(len(set(ids)) == len(ids), "two nodes have the same id")
-        require(self.node in ids, f"node {self.node!r} is not among nodes: {', '.join(ids)}")
+        require(self.node in ids, f"node {self.node!r} is not among the configured nodes: {', '.join(ids)}")
         require(len(ids) != 2, "2 nodes tolerate no more failures than 1 node: use 1 or 3")
         taken = [address for peer in self.nodes for address in (peer.api, peer.raft)]
         require(len(set(taken)) == len(taken), "two nodes, or two ports of one node, share an address")

@@ -53,7 +53,7 @@ def check_arguments(command: argparse.ArgumentParser) -> None:
         "--as-node",
         type=a_port,
         metavar="PORT",
-        help="answer outcome queries on this loopback port, which the participant has as its node",
+        help="answer outcome queries on this loopback port, which the participant uses to reach its node",
     )
     for option, text in (
         ("--participant-token-file", "a file with the bearer token that the participant requires"),
@@ -107,7 +107,7 @@ def _target(arguments: argparse.Namespace) -> "Target":
         except (Malformed, UnicodeError) as error:
             raise Usage(f"{option} is not valid JSON: {error}") from error
     if arguments.as_node == 0:
-        raise Usage("--as-node needs the port that the participant has as its node, not 0")
+        raise Usage("--as-node needs the port that the participant uses to reach its node, not 0")
     if arguments.token_file is not None and arguments.as_node is None:
         raise Usage("--token-file needs --as-node; for the token of the participant, use --participant-token-file")
     timeout_s = arguments.timeout

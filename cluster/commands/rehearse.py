@@ -39,7 +39,7 @@ async def rehearse_all(arguments: argparse.Namespace) -> int:
         async with aclosing(sandbox):
             return await _rehearse(sandbox, lines, arguments.but_for)
     except UnicodeDecodeError as error:
-        raise Usage(f"{arguments.rehearse}, or the file of --init-sql, is not UTF-8: {error}") from error
+        raise Usage(f"{arguments.rehearse} or the --init-sql file is not valid UTF-8: {error}") from error
     except (SettingsError, Unusable) as error:
         raise Usage(str(error)) from error
     except (Unavailable, Misconfigured, apsw.Error, ModuleNotFoundError) as error:
@@ -83,9 +83,9 @@ async def _rehearse(sandbox: Sandbox, lines: Iterable[str], but_for: Collection[
             wrong.add(name)
         found[name, outcome].append(number)
     for (name, outcome), numbers in sorted(found.items()):
-        say(f"{name}: {len(numbers)} {outcome}, first in line {numbers[0]}")
+        say(f"{name}: {len(numbers)} {outcome}, first on line {numbers[0]}")
     if not (before or wrong):
-        return complain("no payload was undone", FAILED)
+        return complain("no compensation was tested", FAILED)
     if invalid:
         count = "1 line was" if len(invalid) == 1 else f"{len(invalid)} lines were"
         why = "each line must be one JSON object with the name and arguments of an operation"

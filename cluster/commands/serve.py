@@ -230,7 +230,7 @@ def _check(arguments: argparse.Namespace) -> None:
     for option, kinds in _ONLY.items():
         if arguments.kind not in kinds and getattr(arguments, option[2:].replace("-", "_")):
             named = " and ".join(", ".join(kinds).rsplit(", ", 1))
-            raise Usage(f"{option} is for {named}, and not for {arguments.kind}")
+            raise Usage(f"{option} is for {named}, not for {arguments.kind}")
     if arguments.kind == "sqlite" and not (arguments.operations and arguments.database):
         raise Usage("sqlite needs --operations MODULE:NAME and --database FILE")
     if arguments.kind in _SERVED and not arguments.operations:

@@ -114,7 +114,7 @@ async def restored_gids(player: Player, protocol: Protocol) -> None:
 async def refusal(player: Player, protocol: Protocol) -> None:
     """A refusal is final, even if the work would succeed by the time that a duplicate arrives."""
     if player.target.refused is None:
-        raise Skipped("give a payload that is refused with --refused")
+        raise Skipped("use --refused to give a payload that the participant refuses")
     branch, before = player.branch(), await player.look()
     response = await player.send(protocol.work, branch, refused=True)
     if isinstance(response.answer, Pending):

@@ -78,7 +78,7 @@ def expect_one_result(rule: Rule, responses: Iterable[Response]) -> None:
     results = [json.loads(each.answer.result or "null") for each in responses if type(each.answer) is Done]
     if other := [result for result in results if result != results[0]]:
         first, second = json.dumps(results[0]), json.dumps(other[0])
-        raise Broken(rule, f"each done has the stored result, {first:.100}, but one has {second:.100}")
+        raise Broken(rule, f"every done response has the stored result, {first:.100}, but one has {second:.100}")
 
 
 def overlaps(protocol: Protocol, accepted: str) -> Iterator[tuple[tuple[str, ...], tuple[str, str]]]:

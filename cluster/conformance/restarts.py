@@ -19,7 +19,7 @@ from .two_phase import wait_for_queries
 async def restart(player: Player, protocol: Protocol, node: StandInNode | None) -> None:
     """Records, effects, outcome queries, the epoch and whatever allowed records to be deleted all survive a crash."""
     if (command := player.target.restart) is None:
-        raise Skipped("give a command that kills and restarts the participant with --restart")
+        raise Skipped("use --restart to give a command that kills and restarts the participant")
     rule, accepted, before = Rule.DURABILITY, player.accepted[protocol], await player.look()
     stale, former = player.branch(), player.epoch
     player.new_epoch()

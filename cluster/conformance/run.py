@@ -84,7 +84,7 @@ class _Run:
             self.has_begun = True
             await player.sweep()  # a check that was killed may have left a branch that holds locks
             if target.look is None:
-                self._skip("effects on the data, such as a double refund: give a command that shows them with --look")
+                self._skip("effects on the data, such as a double refund: use --look to give a command that shows them")
             for protocol in (TWO_PHASE, SAGAS):
                 await self._first_run(protocol, node)
             if not player.accepted and not self.report.findings:
@@ -232,5 +232,5 @@ def _cases(player: Player, protocol: Protocol, node: StandInNode | None) -> Iter
     needs = (Rule.STALE_WORK, Rule.FLOOR, Rule.OPEN_SAGAS, Rule.ENDED_SAGAS)
     restart = partial(restarts.restart, player, protocol, node)
     yield case("a restart", f"a restart after a {work}", Rule.DURABILITY, restart, *needs)
-    title = f"a {work} after a restore, when a gid as one number exceeds 2^53"
+    title = f"a {work} after a restore, when the gid's numeric value exceeds 2^53"
     yield case(_LARGE_GIDS, title, Rule.KEYS, shared(common.restored_gids), Rule.KEYS)

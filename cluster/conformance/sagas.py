@@ -16,7 +16,7 @@ _PAUSE_S: Final = 0.1
 async def retry_step(player: Player) -> None:
     """A retry step that fails runs again when it is retried."""
     if player.target.refused is None:
-        raise Skipped("give a payload that is refused with --refused")
+        raise Skipped("use --refused to give a payload that the participant refuses")
     rule, branch, before = Rule.RETRY_STEPS, player.branch(), await player.look()
     await player.expect(rule, "503 pending", "do", branch, refused=True, kind="retry")
     if (await _run_step(player, branch, "retry")).word != player.accepted[SAGAS]:

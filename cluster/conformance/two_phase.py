@@ -39,7 +39,7 @@ async def listing(player: Player) -> None:
             raise Broken(Rule.LISTING, "GET /branches is implemented") from None
         player.transcript.append(f"GET /branches -> {'lists' if is_listed else 'does not list'} the branch")
         if is_listed != (call == "prepare"):
-            raise Broken(Rule.LISTING, "the branch is listed as prepared exactly while it is prepared")
+            raise Broken(Rule.LISTING, "the branch is listed as prepared if and only if it is prepared")
 
 
 async def two_prepared(player: Player) -> None:
@@ -139,7 +139,7 @@ async def wait_for_queries(player: Player, node: StandInNode, branch: Branch, *,
         if has_asked or not is_listed:
             return not is_listed
         if time.monotonic() >= deadline_s:
-            player.transcript.append(f"{within_s:g} s pass, with {len(node.responses)} valid queries about the branch")
+            player.transcript.append(f"valid queries about the branch within {within_s:g} s: {len(node.responses)}")
             if node.saw_wrong_token:
                 raise Broken(Rule.INQUIRY, "the participant's queries carry the token of --token-file")
             raise Broken(

@@ -166,7 +166,7 @@ def _limited_client(facts: ClusterFacts) -> str | None:
 
 
 async def _get(caller: Caller, facts: ClusterFacts, path: str, shape: Shape) -> dict[str, Any]:
-    last = "no node answers"
+    last = "no node responded"
     for node in facts.nodes:
         if node.says is None:
             continue
@@ -259,7 +259,7 @@ def judge(facts: ClusterFacts, report: Report, *, limit_s: float) -> None:
     if not report.seen:
         # The nodes may be healthy, and merely unreachable from here.
         why = "; ".join(f"{node.url}: {node.trouble}" for node in facts.nodes)
-        report.unseen.append(Unseen(where="cluster", why=f"no node answers: {why}. If the nodes are down, start them"))
+        report.unseen.append(Unseen(where="cluster", why=f"no node responded: {why}. Start any nodes that are down"))
         return
     if facts.participants is None or facts.unfinished is None or facts.heuristics is None:
         report.unseen.append(Unseen(where="transactions and participants", why=facts.trouble or "no leader"))

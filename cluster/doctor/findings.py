@@ -73,7 +73,7 @@ def standby_away(where: str, waiting: tuple[int, float], todo: str) -> Iterable[
     """
     commits, age_s = waiting
     if age_s > _STANDBY_AWAY_S:
-        what = f"{commits} commits wait for a standby, the oldest for {age_s:.0f} s, so every branch is blocked"
+        what = f"{commits} commits are waiting for a standby, the oldest for {age_s:.0f} s, so every branch is blocked"
         yield finding(where, Severity.CRITICAL, "standby_away", what, todo)
 
 

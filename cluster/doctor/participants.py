@@ -290,7 +290,7 @@ def _wanted(where: str, blocker: Mapping[str, Any], cluster: str | None) -> Find
         code="lock_wanted",
         where=where,
         what=(
-            f"a lock is held by {blocker['held_by']}: {blocker['waiting']} branches wait for it, and "
+            f"a lock is held by {blocker['held_by']}: {blocker['waiting']} branches are waiting for it, and "
             f"{blocker['refused']} were refused recently"
         ),
         todo=(

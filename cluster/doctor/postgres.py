@@ -328,7 +328,7 @@ def _settings(facts: PostgresFacts) -> Iterable[Finding]:
         yield about(
             Severity.CRITICAL if used >= slots else Severity.WARNING,
             "slots_full",
-            f"{used} of {slots} slots for prepared transactions are in use; when all are, new branches are refused",
+            f"{used} of {slots} slots for prepared transactions are in use; new branches are refused if none is free",
             f"end the branches that have been prepared for too long, or raise max_prepared_transactions {restart}",
         )
     if shown["fsync"] == "off":

@@ -85,7 +85,7 @@ def judge(branch: PreparedBranch, status: TransactionStatus, *, limit_s: float) 
     holds = _held(branch)
     state = _prepared(branch)
     if branch.reserved:
-        state = "keeps a reservation" if branch.age_s is None else f"has kept a reservation for {lasting(branch.age_s)}"
+        state = "holds a reservation" if branch.age_s is None else f"has held a reservation for {lasting(branch.age_s)}"
         holds = "; the reserved resources are unavailable to others, but no row is locked"
     too_long = "reserved_too_long" if branch.reserved else "prepared_too_long"
     needs_operator = forgotten or status.kind is GidStatus.UNKNOWN
@@ -145,7 +145,7 @@ def _says(branch: PreparedBranch, status: TransactionStatus) -> str:
     match status.kind:
         case GidStatus.DECIDED if branch.reserved:
             ended = "confirmed" if status.decision == "commit" else "cancelled"
-            return f"the cluster has decided to {status.decision}, and it is not {ended} yet"
+            return f"the cluster has decided to {status.decision}, but the reservation has not been {ended} yet"
         case GidStatus.DECIDED:
             return f"the cluster has decided to {status.decision}, and the branch has not done so yet"
         case GidStatus.IN_FLIGHT:

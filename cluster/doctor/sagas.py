@@ -168,8 +168,8 @@ def judge_kept(where: str, kept: int, unfinished: Sequence[Mapping[str, Any]]) -
             where,
             Severity.WARNING,
             "steps_kept",
-            f"outlast_step holds {kept} records that are older than an hour, and only {of_open} steps of open sagas "
-            "can be among them: the others should have been deleted",
+            f"outlast_step holds {kept} records that are older than an hour, but at most {of_open} of them "
+            "belong to open sagas: the others should have been deleted",
             "make sure that the participant's server is running and that the leader can reach it: the leader tells "
             "it which sagas have ended",
         )

@@ -177,14 +177,14 @@ def _row(plain: Mapping[str, Any]) -> Row:
 def _text(value: object) -> str:
     """Raise TypeError or ValueError unless the value is a string that can be a path or a command-line argument."""
     if type(value) is not str or "\0" in value:
-        raise TypeError(f"{reprlib.repr(value)} where a string should be")
+        raise TypeError(f"expected a string, got {reprlib.repr(value)}")
     value.encode()
     return value
 
 
 def _number(value: object) -> int:
     if type(value) is not int:
-        raise TypeError(f"{reprlib.repr(value)} where a number should be")
+        raise TypeError(f"expected a number, got {reprlib.repr(value)}")
     return value
 
 
@@ -284,7 +284,8 @@ def read_layout(data: Path) -> tuple[NodeConfig, ...]:
     if missing and not any((file.parent / "data").exists() for file in files):
         return ()  # its creation was interrupted, and no node has ever run on it
     if missing or len(configs) != len(peers):
-        raise ProcessTrouble(f"{data} should hold {', '.join(f'{peer.id}/node.toml' for peer in peers)}, and does not")
+        expected = ", ".join(f"{peer.id}/node.toml" for peer in peers)
+        raise ProcessTrouble(f"{data} has missing or extra node configuration files; expected {expected}")
     return tuple(configs[peer.id] for peer in peers)
 
 
@@ -308,7 +309,7 @@ def _make_layout(
             path.parent.mkdir(exist_ok=True, mode=0o700)
             _write_whole(path, _toml(cluster, peer, peers, secret, settings, tls=tls), 0o600)
     except (FileExistsError, NotADirectoryError) as error:
-        raise ProcessTrouble(f"{error.filename} is in the way; specify another directory with --data") from error
+        raise ProcessTrouble(f"{error.filename} is not a directory; specify another with --data") from error
     except OSError as error:
         raise ProcessTrouble(f"{error.filename} cannot be written: {error.strerror}") from error
     found = read_layout(data)

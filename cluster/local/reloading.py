@@ -119,7 +119,7 @@ async def _running(command: Sequence[str]) -> AsyncIterator[asyncio.subprocess.P
             try:
                 await asyncio.wait_for(process.wait(), STOP_WITHIN_S)
             except TimeoutError:
-                say(f"the process has not exited within {STOP_WITHIN_S:.0f} s, and is killed", on_stderr=True)
+                say(f"the process did not exit within {STOP_WITHIN_S:.0f} s; killing it", on_stderr=True)
             finally:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)

@@ -53,7 +53,7 @@ class Activity:
         found = list(self._transactions())
         found += await self._events()
         if not found and len(self._node.ledger) != known:
-            return ["new transactions keep beginning"]
+            return ["new transactions are still being started"]
         return found or list(self._transactions())
 
     def _transactions(self) -> Iterator[str]:

@@ -523,8 +523,8 @@ class Client:
             return await self._find(key, max(until_s, self._until(_LOOKUP_S)))
         except ClientError as error:
             raise OutcomeUnknown(
-                f"an attempt was aborted, but an earlier call with the same key may have made another, {key}, "
-                f"and the search for it failed: {error}",
+                f"an attempt was aborted, but an earlier call with the same key may have made another attempt ({key}), "
+                f"and looking it up failed: {error}",
                 code=error.code,
                 status=error.status,
                 key=resume_key,

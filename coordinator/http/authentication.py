@@ -51,7 +51,7 @@ def authenticate(head: Head, credentials: Credentials) -> Caller:
     scheme, _, given = head.headers.get("Authorization", "").partition(" ")
     if scheme == _NODE_SCHEME and _is_among(given, tokens):
         if callers is None:
-            raise WrongToken("the caller is limited to participants, but the leader has no callers_file yet")
+            raise WrongToken("the caller is limited to specific participants, but the leader has no callers_file yet")
         return _named(head.headers.get(FOR, ""), callers, tokens[0])
     if scheme.lower() != "bearer" or not given:
         if callers is not None and head.certified:

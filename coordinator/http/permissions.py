@@ -103,7 +103,8 @@ def require_own_transaction(caller: Caller, new: NewTransaction) -> None:
     require_participants(caller, [plan.participant for plan in new.branches])
     if new.covers:
         raise NotPermitted(
-            f"{caller.name} is limited to participants in callers_file, so it cannot use covers; nothing was done"
+            f"{caller.name} is limited to specific participants in callers_file, so it cannot use `covers`; "
+            "nothing was done"
         )
 
 

@@ -325,7 +325,7 @@ class GroupCommit:
     def _came_to_nothing(self, left: list[QueuedEntry], error: BaseException | None, *, present: bool) -> None:
         definite = isinstance(error, NotProposed)
         if error is not None and not isinstance(error, NotProposed | ProposalUnknown):
-            _log.error("the log failed a proposal with an unexpected exception", exc_info=error)
+            _log.error("a log proposal failed with an unexpected exception", exc_info=error)
         for wanted in left:
             _fail(
                 wanted,

@@ -231,8 +231,8 @@ def too_many_topics(name: str, count: int, most: int) -> Unprocessable:
 def branch_too_alike(gid: str, name: str, other: str) -> Conflict:
     """A branch's name is too similar to another one's."""
     return Conflict(
-        f"{gid} has a branch {other!r}, which differs from {name!r} only in case; {name} was not enlisted, give it "
-        "another `branch`",
+        f"{gid} has a branch {other!r}, which differs from {name!r} only in case; {name} was not enlisted. Give it "
+        "a different name in `branch`",
         code="branch_taken",
     )
 

@@ -173,7 +173,7 @@ class Requests:
 
         Raises `NotLeader` (not begun); `OutcomeUnknown` (perhaps begun); `TooMany`, `Unprocessable`, `Gone`.
         """
-        protocol = PROTOCOL_LEVELS[new.protocol], f"transactions of the protocol {new.protocol}"
+        protocol = PROTOCOL_LEVELS[new.protocol], f"{new.protocol} transactions"
         level, what = (RETRIED_ERRORS, "sagas with retry_errors") if new.retry_errors else protocol
         if new.covers:
             level, what = COVERED_KEYS, "sagas that cover other idempotency keys"
@@ -254,8 +254,8 @@ class Requests:
             if holder.decision is Decision.COMMIT:
                 return holder
             raise Unprocessable(
-                f"this Idempotency-Key is covered by {holder.gid}, and becomes free if that saga aborts; nothing was "
-                "begun",
+                f"this Idempotency-Key is covered by {holder.gid}, and becomes free if that saga aborts; "
+                "no transaction was started",
                 code="idempotency_key_reused",
             )
         size = sum(len(plan.payload) for plan in new.branches)
@@ -312,7 +312,8 @@ class Requests:
         others = {each.name for each in txn.branches}.union(txn.named, self._enlisting.get(gid, ())) - {branch}
         if len(others) >= self._limits.max_branches:
             raise Unprocessable(
-                f"{gid} has {self._limits.max_branches} branches (max_branches); {branch} was not enlisted",
+                f"{gid} has reached the limit of {self._limits.max_branches} branches (max_branches); "
+                f"{branch} was not enlisted",
                 code="too_many_branches",
             )
         if (other := alike(branch, others)) is not None:
@@ -371,7 +372,7 @@ class Requests:
     async def _log_seal(self, seal: Sealed) -> Transaction:
         applied = await self._group_commit.propose(seal, size_of_seal(seal))
         if applied.txn is None:
-            raise NotLeader(f"{seal.gid} was not sealed: {applied.verdict.value}")
+            raise NotLeader(f"the commit request for {seal.gid} was not recorded: {applied.verdict.value}")
         return applied.txn
 
     async def wait_ended(self, gid: str, timeout_s: float) -> Transaction | None:
@@ -491,7 +492,9 @@ class Requests:
         for limit, held in (("max_step_result_bytes", 0), ("max_saga_bytes", txn.bulk)):
             most = getattr(self._limits, limit)
             if size and held + size > most:
-                raise TooLarge(f"the result has {size} bytes; at most {most - held} ({limit}); nothing was done")
+                raise TooLarge(
+                    f"the result is {size} bytes, but only {most - held} are available ({limit}); nothing was done"
+                )
         tally = self._driver.tally(txn.gid)
         if (why := why_not_enough(txn, tally, name, result, self._limits.max_payload_bytes)) is not None:
             raise Unprocessable(f"{why}; nothing was done", code="no_result")
@@ -623,9 +626,9 @@ class Requests:
         participant's, or there are too many topics.
         """
         level = TOPICS if topics else OLDEST
-        self._level.require_of_leader(level, "topics of participants")
+        self._level.require_of_leader(level, "topic subscriptions")
         self._leadership.require()
-        self._level.require(level, "topics of participants")
+        self._level.require(level, "topic subscriptions")
         self._level.require_names(name)
         before = self._ledger.participants.get(name)
         count = len(all_topics(before, topics))
@@ -633,7 +636,7 @@ class Requests:
             raise too_many_topics(name, count, self._limits.max_topics)
         if before is None and len(self._ledger.participants) >= self._limits.max_participants:
             raise TooMany(
-                f"{self._limits.max_participants} participants are registered (max_participants)",
+                f"the cluster has reached its limit of {self._limits.max_participants} participants (max_participants)",
                 code="too_many_participants",
             )
         listed = operations if self._ledger.level >= OPERATION_LISTS else ()

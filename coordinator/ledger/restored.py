@@ -118,7 +118,7 @@ class Restored:
         if not ledger.is_fresh:
             return Applied(entry=entry, verdict=Verdict.UNCHANGED, detail="this cluster has had transactions")
         if not copy.is_whole:
-            return Applied(entry=entry, verdict=Verdict.MALFORMED, detail="transactions of the backup are missing")
+            return Applied(entry=entry, verdict=Verdict.MALFORMED, detail="the backup is missing transactions")
         if not max(ledger.epoch, copy.epoch) < entry.epoch_base <= EPOCH_MAX - EPOCH_MARGIN:
             return Applied(
                 entry=entry, verdict=Verdict.MALFORMED, detail="the epoch base is not above the backup's epoch"

@@ -221,7 +221,7 @@ def _refuse_strange_json(text: bytes) -> None:
     if detect_encoding(text) != "utf-8":
         raise Malformed("JSON that is not encoded in UTF-8")  # which could hide brackets
     if nested_too_deeply(text):
-        raise Malformed(f"JSON that is nested more than {MAX_NESTING} deep")
+        raise Malformed(f"JSON that is nested more than {MAX_NESTING} levels deep")
     json_value(repaired(text))
 
 

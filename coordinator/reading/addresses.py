@@ -182,7 +182,7 @@ def _check_authority(authority: str) -> None:
     if not authority.isascii():
         raise Misspelt("its host name must be in its ASCII form (xn--...)")
     if "," in authority:
-        raise Misspelt("it must name one host, not several with commas")
+        raise Misspelt("it must name one host, not a comma-separated list")
     if authority.startswith("["):
         host, bracket, port = authority.partition("]")
         if not bracket or (port and not port.startswith(":")):

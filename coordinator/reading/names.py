@@ -28,7 +28,7 @@ _PLAIN: Final = re.compile(r"[a-z](?:[a-z0-9-]*[a-z0-9])?", re.ASCII)
 _WIDE: Final = re.compile(r"[a-z](?:[A-Za-z0-9._-]*[A-Za-z0-9])?", re.ASCII)
 _FIRST: Final = re.compile(r"[a-z]", re.ASCII)
 _STRANGE: Final = re.compile(r"[^A-Za-z0-9._-]", re.ASCII)
-_UNSEEN: Final = {" ": "a space", "\t": "a tab", "\n": "a line end", "\r": "a line end"}
+_UNSEEN: Final = {" ": "a space", "\t": "a tab", "\n": "a line break", "\r": "a line break"}
 
 
 def valid_name(text: str) -> bool:

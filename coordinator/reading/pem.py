@@ -30,7 +30,7 @@ def why_refused(certificate: Path, key: Path | None = None) -> str | None:
         for file in (certificate, key):
             content = b"" if file is None else file.read_bytes()
             if content.startswith(UTF_16):
-                return f"{file} is in UTF-16, as PowerShell's > writes it: save it as UTF-8"
+                return f"{file} is in UTF-16, which PowerShell's > operator produces: save it as UTF-8"
             if _is_out_of_line(content):
                 return (
                     f"the lines of {file} are indented or joined: -----BEGIN ...----- and -----END ...----- must each "

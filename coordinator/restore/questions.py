@@ -160,7 +160,7 @@ class ParticipantQueries:
                 while not response.content.at_eof() and len(raw) < _ANSWER_BYTES_MAX:
                     raw += await response.content.read(_ANSWER_BYTES_MAX - len(raw))
                 if response.status != 200 and (told is None or response.status != 409):  # 409 is an answer, too
-                    raise NoAnswer(_cause(raw) or f"status {response.status} to {what}", response.status)
+                    raise NoAnswer(_cause(raw) or f"{what} returned status {response.status}", response.status)
         except TimeoutError as error:
             raise NoResponse(f"no answer within {within_s:g} s") from error
         except (aiohttp.ClientError, OSError, ValueError) as error:

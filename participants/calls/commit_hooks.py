@@ -113,7 +113,7 @@ class CommitHooks:
 
     async def _run(self, hooks: Sequence[Hook]) -> None:
         if len(self._running) >= BACKLOG_LIMIT:
-            _log.error("ALARM: on_commit hooks are dropped, because %d have not finished yet", BACKLOG_LIMIT)
+            _log.error("ALARM: dropping on_commit hooks, because %d earlier hooks have not finished", BACKLOG_LIMIT)
             return
         started = [asyncio.get_running_loop().run_in_executor(self._threads, _logged, hook) for hook in hooks]
         for each in started:

@@ -120,7 +120,7 @@ class RunningCall:
         if self.mistake is None:
             self.mistake = refusal
             # A refusal truncates a long reason, whose end is the advice, so the log gets the whole text.
-            _log.error("%s fails: %s", _named(self.branch), reason)
+            _log.error("%s failed: %s", _named(self.branch), reason)
         return refusal
 
     def alarm(

@@ -97,7 +97,9 @@ def add_mariadb_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _add_dsn(parser: argparse.ArgumentParser, scheme: str) -> None:
     parser.add_argument("--dsn-file", type=a_path, help=f"a file that contains {scheme}://user:password@host/database")
-    parser.add_argument("--dsn", help=f"the DSN without a password, which other users could see; or set {DSN_VARIABLE}")
+    parser.add_argument(
+        "--dsn", help=f"the DSN, without a password (other users can see the command line); or set {DSN_VARIABLE}"
+    )
 
 
 def server_settings(arguments: argparse.Namespace) -> ServerSettings:

@@ -85,4 +85,4 @@ def _place(error: Exception) -> str:
         for frame in traceback.extract_tb(error.__traceback__)
         if not frame.filename.startswith(("<frozen", ours)) and frame.filename != importlib.__file__
     ]
-    return f"in {frames[-1].filename}, line {frames[-1].lineno}" if frames else "while it was imported"
+    return f"in {frames[-1].filename}, line {frames[-1].lineno}" if frames else "during import"

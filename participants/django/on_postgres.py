@@ -142,7 +142,7 @@ class PostgresDriver(Driver):
             try:
                 value = parameters[found[1] if named else used]
             except LookupError:
-                raise psycopg.ProgrammingError(f"there is no parameter for a placeholder {found[0]}") from None
+                raise psycopg.ProgrammingError(f"no parameter was given for the placeholder {found[0]}") from None
             used += 1
             return Literal(value).as_bytes(transformer).decode()
 

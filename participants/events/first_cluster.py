@@ -39,7 +39,7 @@ async def nodes_of_first_cluster(
             break
         others.add(found.cluster)
     else:
-        message = f"no node of the cluster of {first} answers"
+        message = f"cannot reach any node in the cluster of {first}"
         if others:
             message += f", and that URL is not among the nodes of {' or '.join(sorted(others))}"
         raise Unavailable(

@@ -288,7 +288,10 @@ class Relay:
             await self._expire(census)
             return None
         if self._settings.name is None or not self._settings.coordinators:
-            return "this service must know its name and its coordinators: --name and --register, or its ServerSettings"
+            return (
+                "this service needs a name and coordinator URLs: pass --name and --register, or set `name` and "
+                "`coordinators` in its ServerSettings"
+            )
         await self._ask_who_listens()
         unheard = [topic for topic in census.published if topic not in self._listeners]
         if new := set(unheard).difference(self.unheard):
@@ -327,7 +330,7 @@ class Relay:
         await self._ask_who_listens(certain=True)
         self._observe_absences(census)
         for topic in expired(topics, census.published):
-            _gave_up(f"on {topic}", await self._outbox.give_up(topic=topic, before=before))
+            _gave_up(f"on topic {topic}", await self._outbox.give_up(topic=topic, before=before))
         for listener in expired(subscribers, census.waiting):
             _gave_up(f"for {listener}", await self._outbox.give_up(listener=listener, before=before))
 
@@ -452,7 +455,7 @@ class Relay:
         except KeyReused:
             _log.debug("some of %d events for %s already have a saga", len(events), listener)
         except (Unavailable, ClientError) as error:
-            self._warn(f" for {listener}", f"a batch on {events[0].topic}: {error}")
+            self._warn(f" for {listener}", f"a batch on topic {events[0].topic}: {error}")
         for event in events:
             if event.id in self._ways[listener].events:
                 self._spawn(self._send(listener, event))
@@ -474,7 +477,7 @@ class Relay:
                 steps, protocol="saga", key=key, covers=covers, timeout_s=BATCH_WITHIN_S, wait="none"
             )
             if saga.aborted:
-                _log.info("%s splits into %d events for %s: %s", saga.gid, len(events), listener, saga.reason)
+                _log.info("splitting batch %s into %d events for %s: %s", saga.gid, len(events), listener, saga.reason)
                 way.sizes[topic].failed(len(events), loop.time())
                 return False
             if saga.committed and saga.ended:
@@ -521,7 +524,7 @@ class Relay:
             else:
                 _log.info("the delivery of event %s was started by another participant of this database", event.id)
         except (Unavailable, ClientError) as error:
-            why = f"{event.topic} about {event.key}, {event.id}: {error}"
+            why = f"event {event.id} (topic {event.topic}, key {event.key}): {error}"
             if isinstance(error, ClientError) and error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
                 # The event has no saga, so the cluster cannot report it as stuck.
                 self._warn(

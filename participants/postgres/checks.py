@@ -82,9 +82,9 @@ async def check(connection: Any, settings: PreparedSettings, *, accept_unsafe: b
     if room < connections:
         # Otherwise commits would wait for connections held by branches that wait for those commits.
         raise Misconfigured(
-            f"max_connections is {shown['max_connections']}, and this participant may open {connections}: as a "
-            f"superuser run ALTER SYSTEM SET max_connections = {2 * connections}; and restart PostgreSQL, or change it "
-            "in your provider's settings, or give the participant fewer (work_connections)"
+            f"max_connections is {shown['max_connections']}, but this participant may open {connections} connections: "
+            f"as a superuser run ALTER SYSTEM SET max_connections = {2 * connections}; and restart PostgreSQL, or "
+            "change it in your provider's settings, or lower the participant's work_connections"
         )
     if shown["server_encoding"] != "UTF8":
         raise Misconfigured(f"the database's encoding is {shown['server_encoding']}; create it with ENCODING 'UTF8'")
@@ -130,7 +130,7 @@ def require_one_primary(survey: Survey) -> None:
         raise Misconfigured(f"{survey.divergence}: {CHOOSE_A_PRIMARY}")
     if None in survey.primaries.values():
         _log.warning(
-            "a former primary cannot be recognized, because this user cannot call pg_control_system, "
+            "cannot detect whether a server is a former primary, because this user cannot call pg_control_system, "
             "pg_current_wal_lsn or pg_walfile_name"
         )
     elif survey.primaries and survey.unreachable:

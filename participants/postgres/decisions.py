@@ -53,7 +53,7 @@ class Decisions:
             try:
                 tag = await self._run_as_owner(verb, name, rank)
                 if tag != verb:
-                    raise Unavailable(f"{verb} {name} was answered with {tag}")
+                    raise Unavailable(f"{verb} {name} returned the unexpected command tag {tag}")
                 return True
             except asyncpg.PostgresError as error:
                 if error.sqlstate == NO_SUCH_NAME:

@@ -177,7 +177,7 @@ class Dialer:
         except (asyncpg.InvalidAuthorizationSpecificationError, asyncpg.InvalidCatalogNameError) as error:
             raise Misconfigured(f"PostgreSQL rejected the connection: {error}") from None
         except asyncpg.ProtocolViolationError as error:
-            raise Misconfigured(f"{POOLER}; it said: {error}") from None
+            raise Misconfigured(f"{POOLER}; the error was: {error}") from None
         except TimeoutError as error:
             raise unreachable(f"PostgreSQL did not answer within {self._within_s:g} s") from error
         except (asyncpg.PostgresError, OSError) as error:

@@ -67,7 +67,7 @@ class Pool:
                 found = self._free.pop()
                 connection = None if found.is_closed() else found
             if self._closed:
-                raise Unavailable("the connections are closed")
+                raise Unavailable("the connection pool is closed")
             if connection is None:
                 connection = await self._connect()
         except BaseException:

@@ -214,7 +214,7 @@ class Runner:
         except LOST as error:
             # The statements may have run, or may still run. Only a lookup in the database can tell.
             connection.terminate()
-            raise unavailable(f"the connection was lost while the branch was {what}", error) from error
+            raise unavailable(f"the connection was lost while the branch was being {what}", error) from error
         except asyncpg.PostgresError as error:
             if error.sqlstate == NO_SUCH_STATEMENT:
                 connection.terminate()  # the connection has lost Outlast's prepared statements
@@ -240,7 +240,7 @@ class Runner:
             except asyncpg.InFailedSQLTransactionError:
                 return  # an error also resets the name, and a failed transaction cannot commit
             except (*LOST, asyncpg.PostgresError) as error:
-                _log.info("a connection was lost with the operation of %s: %s", about, said(error))
+                _log.info("a connection was lost during the operation of %s: %s", about, said(error))
                 connection.terminate()
                 raise Refuse("connection_lost", retryable=True) from error
         connection.terminate()
@@ -257,7 +257,7 @@ class Runner:
         try:
             await connection.execute("ROLLBACK")
         except (*LOST, asyncpg.PostgresError) as error:
-            _log.info("a connection was lost while a refused branch was rolled back: %s", said(error))
+            _log.info("a connection was lost while a refused branch was being rolled back: %s", said(error))
             connection.terminate()
 
 
@@ -276,7 +276,7 @@ def _why_not_ended(connection: Any, error: Any, key: BranchId, what: str) -> Exc
     """Maps an error in a transaction's final statements. Unless the connection was lost, the branch is rolled back."""
     if _is_lost(connection, error):
         connection.terminate()
-        return unavailable(f"the connection was lost while the branch was {what}", error)
+        return unavailable(f"the connection was lost while the branch was being {what}", error)
     if error.table_name == TABLE and error.sqlstate == UNIQUE_VIOLATION:
         return KeyTaken()
     if error.table_name == TABLE and error.sqlstate == NOT_NULL_VIOLATION:

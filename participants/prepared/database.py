@@ -230,7 +230,7 @@ class PreparedDatabase(ABC):
         its, row = held.get(key), rows.get(key)
         if row is not None:
             if its is not None and its.not_ours is None and row.state is not State.COMMITTED:
-                text = "branch %s of %s was prepared without its marker after it was %s: rolled back"
+                text = "rolling back branch %s of %s: it was prepared without its marker row when it was already %s"
                 _log.warning(text, branch, gid, row.state.value)
                 await self.roll_back(gid, branch)
             return row

@@ -255,7 +255,7 @@ class PreparedManager:
             try:
                 await self._save_horizons()
             except Unavailable as error:
-                _log.warning("the floor is not saved, so some records are kept for longer: %s", error)
+                _log.warning("could not save the pruning floor, so some records will be kept longer: %s", error)
         await self._hooks.close()
         await self.database.close()
 
@@ -345,7 +345,7 @@ class PreparedManager:
                 self._memory.remember(gid, key, step.branch)
                 if kind is Commit and type(step.answer) is Contradicted:
                     _log.error(
-                        "ALARM: branch %s of %s is to be committed, but it is %s; was it ended manually, or lost in a "
+                        "ALARM: branch %s of %s must be committed, but it is %s; was it ended manually, or lost in a "
                         "failover?",
                         message.branch,
                         message.gid,

@@ -379,7 +379,7 @@ class Intake:
         if now < self._say_again_at:
             self._unsaid += 1
             return
-        more = f"; {self._unsaid} more batches since the last such line" if self._unsaid else ""
+        more = f"; {self._unsaid} more batches failed since this was last logged" if self._unsaid else ""
         _log.error("the outcome of a batch of %d is unknown: %s%s", messages, error, more)
         self._say_again_at, self._unsaid = now + _SAY_AGAIN_S, 0
 

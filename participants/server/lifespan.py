@@ -101,7 +101,7 @@ class LazyStart:
     async def _live(self, tried: asyncio.Event) -> None:
         try:
             async with self._work():
-                _log.warning("the server has sent no lifespan startup event, so a request has started the participant")
+                _log.warning("the server sent no lifespan startup event, so the participant was started by a request")
                 tried.set()
                 await asyncio.get_running_loop().create_future()  # until this task is cancelled
         except Exception:  # noqa: BLE001  # a later request tries again

@@ -38,7 +38,7 @@ class Metrics:
         self.registry = CollectorRegistry()
         describe_process(self.registry)
         for name, text, read in (
-            ("prepared", "Branches that are prepared and wait for their decision", prepared),
+            ("prepared", "Branches that are prepared and waiting for their decision", prepared),
             ("prepared_oldest_seconds", "Age of the oldest prepared branch; 0 if there is none", oldest_s),
             ("working", "Prepares and new saga steps that are running or queued", working),
             ("waiting", "Messages of any kind that are running or queued", waiting),

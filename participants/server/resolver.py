@@ -62,7 +62,7 @@ _SLOWED_DOWN: Final = 20
 _LATE_S: Final = 0.02
 """The rate limit catches up on queries that timers or a busy machine have delayed by up to this much."""
 
-_ALARMS: Final = {404: "does not know it", 410: "no longer retains it"}
+_ALARMS: Final = {404: "has no record of the transaction", 410: "no longer retains the transaction"}
 _ALL_FOREIGN: Final = "belongs to another cluster, as do all other configured coordinators"
 _HOLDS_NOTHING: Final = frozenset({Acked, Refused, ReadOnly})
 _OUTCOMES: Final[dict[str, type[Commit] | type[Abort]]] = {"committed": Commit, "aborted": Abort}
@@ -352,8 +352,8 @@ class Resolver:
         if held is not None and not doubt.alarmed:
             doubt.alarmed = True
             _log.error(
-                "ALARM: branch %s of %s is prepared, and the coordinator at %s %s; it stays in doubt. If the nodes "
-                "have lost their data, read `outlast help BACKUP` before you resolve the branch manually",
+                "ALARM: branch %s of %s is prepared, and the coordinator at %s %s; the branch stays in doubt. If the "
+                "nodes have lost their data, read `outlast help BACKUP` before you resolve the branch manually",
                 key.branch,
                 key.gid,
                 coordinator.url,
@@ -375,7 +375,7 @@ class Resolver:
         if coordinator.rests_until > self._loop.time():
             return  # a concurrent query has already started the backoff
         if coordinator.failures == 0:
-            _log.warning("the coordinator at %s does not answer: %s", coordinator.url, why_unanswered(error))
+            _log.warning("the coordinator at %s is not responding: %s", coordinator.url, why_unanswered(error))
         coordinator.failures = min(coordinator.failures + 1, 16)
         rest_s = self._settings.ask_backoff_s * 2.0 ** (coordinator.failures - 1)
         rest_s = min(rest_s, self._settings.ask_backoff_cap_s) * self._jitter()

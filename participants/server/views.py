@@ -127,7 +127,7 @@ class Views:
         with_results: include the results of saga steps.
         """
         if len(gids) > _GIDS_LIMIT:
-            raise Problem(400, "malformed", f"at most {_GIDS_LIMIT} gids at once")
+            raise Problem(400, "malformed", f"a request may have at most {_GIDS_LIMIT} gids")
         parsed = [_gid(text, "gid") for text in gids]
         cluster = parsed[0].cluster
         if any(gid.cluster != cluster for gid in parsed):

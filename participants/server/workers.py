@@ -127,7 +127,7 @@ class Workers:
                     _log.info("this worker has taken over, and serves all workers that share %s", self._path)
                     return
             except Exception as error:  # noqa: BLE001  # see above
-                _log.error("the participant of %s cannot be opened, and will be tried again: %s", self._path, error)
+                _log.error("could not start the participant on socket %s; will retry: %s", self._path, error)
                 await asyncio.sleep(_OPEN_AGAIN_S)
 
     @asynccontextmanager
@@ -243,7 +243,7 @@ class _Forwarder:
                 said = {name: response.headers[name] for name in _SAID if name in response.headers}
                 return HttpResponse(response.status, said, await response.read())
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
-            _log.info("the worker that owns the resource manager does not answer: %r", error)
+            _log.info("the worker that owns the resource manager is not responding: %r", error)
             return UNAVAILABLE.reply()
 
 

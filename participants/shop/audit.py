@@ -314,7 +314,7 @@ def _unequal(look: _Snapshot) -> tuple[Mapping[str, list[str]], set[str]]:
         if letter is None and gid in look.sagas:
             unwritten.add(gid)  # the letter is written after the saga's decision
         elif parcel != letter:
-            wrong.setdefault(gid, []).append(f"{gid}: the parcel is for order {parcel}, the letter about {letter}")
+            wrong.setdefault(gid, []).append(f"{gid}: the parcel is for order {parcel}, but the letter is for {letter}")
         if parcel is not None and (order is None or order[0] != parcel):
             wrong.setdefault(gid, []).append(f"{gid}: there is a parcel for order {parcel}, but no such order")
     going_on = wrong.keys() & {*look.by_events, *(gid for gid, open_still in look.sagas.items() if open_still)}

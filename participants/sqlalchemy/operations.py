@@ -222,7 +222,7 @@ class _MariaDbSavepoints:
 class AsyncmyConnection:
     """Stands in for the connection of a `MariaDbBranch`. Rolling back a write refuses the branch, as any error does."""
 
-    isolation_advice = "read the rows on which the operation depends FOR UPDATE instead"
+    isolation_advice = "lock the rows that the operation depends on with SELECT ... FOR UPDATE instead"
     ensure_closed, close = staticmethod(_nothing), staticmethod(_ignore)
 
     def __init__(self, branch: Any, runs: Any) -> None:

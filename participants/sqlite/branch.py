@@ -288,7 +288,7 @@ class SqliteBranch:
         stored = self.one(f"SELECT {columns} FROM main.{quoted(known.name)} WHERE {where}", key)  # noqa: S608  # quoted
         text = primary.text(stored if stored is not None else as_stored(self.live_connection(), primary, key))
         if text is None:
-            raise ValueError(f"the primary key of {known.name} is never NULL")
+            raise ValueError(f"the primary key of {known.name} cannot be NULL")
         lock = RowLock(known.name, primary.name, text)
         try:
             self._locks.refuse_held(lock, Mode.SHARE)

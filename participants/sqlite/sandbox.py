@@ -45,7 +45,7 @@ class SqliteSandbox(Sandbox):
                 with self._db.backup("main", source, "main") as copy:
                     copy.step()
         elif not first_schema:
-            raise FileNotFoundError(errno.ENOENT, "there is no such database, and no schema for it", str(path))
+            raise FileNotFoundError(errno.ENOENT, "the database does not exist, and no schema was given", str(path))
         locks = Locks(self._db)
         self._worker = Worker(self._db, operations, locks, SqliteSettings())
         self._db.pragma("recursive_triggers", True)

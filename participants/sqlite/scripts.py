@@ -71,7 +71,9 @@ def _surviving(definitions: list[tuple[int, str]]) -> list[tuple[int, str]]:
             try:
                 _run(scratch, line, statement, may_exist=True)
             except apsw.Error as error:
-                _log.warning("objects that the schema drops may be recreated, as it fails on an empty file: %s", error)
+                _log.warning(
+                    "the schema script fails on an empty database, so objects that it drops may be recreated: %s", error
+                )
                 return definitions
             # Any further new objects are SQLite's own, such as `sqlite_sequence`.
             if created := scratch.execute(_OBJECTS_AFTER, before).fetchall():
@@ -105,4 +107,4 @@ def _run(db: apsw.Connection, line: int, statement: str, *, may_exist: bool = Fa
     except apsw.Error as error:
         if not (may_exist and str(error).endswith("already exists")):
             line += statement.encode()[: max(0, getattr(error, "error_offset", 0))].count(b"\n")
-            raise type(error)(f"SQLite refuses line {line} of the schema: {error}") from error
+            raise type(error)(f"SQLite rejected line {line} of the schema: {error}") from error

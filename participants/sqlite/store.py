@@ -163,7 +163,7 @@ class Store:
     def _configure(self) -> None:
         self._db.set_busy_timeout(int(self._settings.busy_within_s * 1000))
         if self._db.pragma("journal_mode", "wal") != "wal":
-            raise apsw.CantOpenError(f"{self._path} cannot have a write-ahead log")
+            raise apsw.CantOpenError(f"cannot enable WAL mode for {self._path}")
         # Every commit is synced; that is what makes a vote durable.
         self._db.pragma("synchronous", "full")
         # So that REPLACE fires the guard of the row that it removes.

@@ -46,5 +46,5 @@ class Watchdog:
             key, until_s, thread = self._running
             if time.monotonic() >= until_s:
                 self.has_fired = True
-                report_stuck(f"the work of branch {key.branch} of {key.gid}", thread)
+                report_stuck(f"the operation of branch {key.branch} of {key.gid}", thread)
                 take_over(key)

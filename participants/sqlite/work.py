@@ -255,7 +255,9 @@ class Worker:
             refusal = branch.blocked
         except apsw.BusyError as error:
             # The error comes from another database, because this transaction already holds the write lock here.
-            _log.warning("the operation of branch %s of %s found a database busy: %s", branch.branch, branch.gid, error)
+            _log.warning(
+                "the operation of branch %s of %s found another database locked: %s", branch.branch, branch.gid, error
+            )
             refusal = Refuse("busy", retryable=True)
         except STORAGE_ERRORS:
             raise

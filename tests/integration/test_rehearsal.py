@@ -389,7 +389,7 @@ def test_an_operation_that_ends_the_program_fails_the_test(kind: Kind) -> None:
 @pytest.mark.parametrize("kind", ["sqlite"], indirect=True)
 def test_wrong_use_is_named(kind: Kind) -> None:
     operations = kind.operations(DO, UNDO)
-    with pytest.raises(FileNotFoundError, match=r"no such database, and no schema for it: 'nothing\.db'"):
+    with pytest.raises(FileNotFoundError, match=r"does not exist, and no schema was given: 'nothing\.db'"):
         rehearse("nothing.db", operations, PAY)
     with pytest.raises(apsw.NotADBError, match="not a database"):
         rehearse(__file__, operations, PAY)

@@ -106,11 +106,11 @@ def test_payloads_from_a_file(
     (tmp_path / "payloads").write_bytes("\r\n".join(PAYLOADS).encode())
     assert main(words) == 0
     assert capsys.readouterr().out.splitlines() == [
-        "call: 1 refused (undo_refused: it may call other services, so it was not run), first in line 5",
-        "charge: 1 refused (unknown_account), first in line 4",
-        "charge: 1 undone, first in line 3",
-        "charge: 1 undone, but not tested with concurrent work, first in line 1",
-        "others: 1 refused (not_undoable: tell has no undo), first in line 6",
+        "call: 1 refused (undo_refused: it may call other services, so it was not run), first on line 5",
+        "charge: 1 refused (unknown_account), first on line 4",
+        "charge: 1 undone, first on line 3",
+        "charge: 1 undone, but not tested with concurrent work, first on line 1",
+        "others: 1 refused (not_undoable: tell has no undo), first on line 6",
     ]
     assert called == []
 
@@ -118,7 +118,7 @@ def test_payloads_from_a_file(
     assert main(words) == 1
     told = capsys.readouterr()
     assert "others: 1 refused (bad_payload: " in told.out
-    assert "no payload was undone" in told.err
+    assert "no compensation was tested" in told.err
 
     for line in ("[", PAYLOADS[2] + ",", '{"op":"chrage"}', '{"op":"charge"}'):
         (tmp_path / "payloads").write_text(f"{PAYLOADS[2]}\n{line}")
@@ -158,7 +158,7 @@ def test_the_first_bad_undo_of_a_file_is_shown(
     assert capsys.readouterr().out.splitlines() == [
         "line 2: the undo of pay leaves changes behind:",
         "  account: balance_cents is 0 and should be 5000 (account='ann')",
-        "pay: 2 undone incorrectly, first in line 2",
+        "pay: 2 undone incorrectly, first on line 2",
     ]
     assert main([*map(str, words), "--but-for", "balance_cents"]) == 0
 

@@ -743,7 +743,7 @@ class PreparedContract:
                 await bench.enlist("shop-1-50", "b", "ann", 1)
                 await bench.enlist("shop-1-77", "b", "bob", 1)
                 await eventually(swept, "the orphan is rolled back")
-                await eventually(lambda: "no longer retains it" in caplog.text, "410 is an alarm, not a decision")
+                await eventually(lambda: "no longer retains the" in caplog.text, "410 is an alarm, not a decision")
                 assert await kept() == {"shop-1-77"}
             finally:
                 await served.stop()

@@ -51,7 +51,7 @@ def print_transaction(txn: dict[str, Any]) -> None:
         seen_to = f"acknowledged {txn['acknowledged_at']}" if txn.get("acknowledged_at") else "not acknowledged"
         print(f"  heuristic: {txn['heuristic']}, {seen_to}")
     if txn.get("heuristic") == "hazard":
-        print("  a restore lacked a participant's records or an approval, which may contradict this outcome")
+        print("  a participant's records or an approval were missing during a restore, and may contradict this outcome")
 
 
 def in_a_line(txn: dict[str, Any]) -> Sequence[str]:

@@ -183,12 +183,12 @@ async def _recorded_state(direct: Caller, url: str, txn: dict[str, Any], branch:
 def _nothing_undone(txn: dict[str, Any], name: str) -> str:
     if is_saga(txn):
         return (
-            f"recorded, but {name} has compensated nothing: it has no record of the step. The step never ran, or its "
+            f"recorded, but {name} ran no compensation: it has no record of the step. The step never ran, or its "
             "record was lost, or deleted when the saga ended. If the step took effect and has not been compensated, "
             "do that manually"
         )
     return (
-        f"recorded, but {name} has rolled back nothing: it has no record of the branch. If the branch made a TCC "
+        f"recorded, but {name} did not roll anything back: it has no record of the branch. If the branch made a TCC "
         "reservation that has not been cancelled, do that manually"
     )
 

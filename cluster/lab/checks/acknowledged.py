@@ -41,7 +41,7 @@ def acknowledged(history: History) -> list[str]:
         for node in history.nodes:
             found = said.get(gid, {}).get(node)
             if found == "missing":
-                complaints.append(f"{gid} was acknowledged at {at_s:.2f} s, but {node} knows no such transaction")
+                complaints.append(f"{gid} was acknowledged at {at_s:.2f} s, but {node} has no record of it")
             if found == "forgotten" and looked_s - at_s < retention_s - _SLACK_S:
                 complaints.append(f"{gid} was acknowledged at {at_s:.2f} s, but has expired too early on {node}")
             if found is None:

@@ -12,7 +12,7 @@ def leaders(history: History) -> list[str]:
     said: dict[int, dict[str, float]] = {}
     for event in history.of("leads"):
         said.setdefault(event["epoch"], {}).setdefault(event["node"], event["at"])
-    complaints = [] if said else ["no node was ever seen to lead"]
+    complaints = [] if said else ["no leader was ever observed"]
     for epoch, nodes in sorted(said.items()):
         if len(nodes) > 1:
             who = ", ".join(f"{node} (at {at_s:.2f} s)" for node, at_s in nodes.items())

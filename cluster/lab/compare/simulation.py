@@ -275,7 +275,7 @@ class Simulation(VirtualCluster):
         self.net.slow_s.update(dict.fromkeys(links, SLOW_S))
 
         def mended() -> None:
-            self.say(None, f"*** {bank} is as fast as before")
+            self.say(None, f"*** {bank} is back to normal speed")
             self.net.slow_s.clear()
 
         self._heals(mended)

@@ -232,7 +232,7 @@ _KILLS: Final = (
         "transactions blocked at each kill -9",
         lambda one: ", ".join(str(len(crash.blocked)) for crash in one.evidence.crashes),
     ),
-    _Row("time from the kill to a leader", lambda one: _each_s(crash.back_after_s for crash in one.evidence.crashes)),
+    _Row("time until a leader was ready", lambda one: _each_s(crash.back_after_s for crash in one.evidence.crashes)),
     _Row(
         "time until blocked transactions finished",
         lambda one: _each_s(crash.finished_after_s for crash in one.evidence.crashes),

@@ -107,7 +107,7 @@ class DatabaseServer(ABC):
                 raise ProcessTrouble(f"{self.name} exited before it accepted connections: {self._said()}")
             if time.monotonic() > deadline_s:
                 await self.kill()
-                raise TooLate(f"{self.name} still accepts no connections after {_READY_S:g} s: {self._said()}")
+                raise TooLate(f"{self.name} is still not accepting connections after {_READY_S:g} s: {self._said()}")
             await asyncio.sleep(_POLL_S)
 
     async def stop(self) -> None:

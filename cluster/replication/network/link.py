@@ -214,7 +214,7 @@ class Link(asyncio.Protocol):
 
     def _hello(self, frame: Any) -> None:
         if type(frame) is not tuple or len(frame) != 6 or frame[0] != _MAGIC:
-            raise BadFrame("not a hello")
+            raise BadFrame("it did not send a valid Outlast handshake")
         _magic, version, cluster, dialer, acceptor, nonce = frame
         if version != _VERSION:
             raise BadFrame(
@@ -233,7 +233,7 @@ class Link(asyncio.Protocol):
         if dialer not in self._vouched:
             raise BadFrame(f"it claims to be {dialer}, but its certificate names another node")
         if type(nonce) is not bytes or len(nonce) != _NONCE_BYTES:
-            raise BadFrame("a bad nonce")
+            raise BadFrame("it sent an invalid nonce in the handshake")
         self.peer = dialer
         self._nonces = (nonce, secrets.token_bytes(_NONCE_BYTES))
         self._expected = self._proof
@@ -241,7 +241,7 @@ class Link(asyncio.Protocol):
 
     def _challenge(self, frame: Any) -> None:
         if type(frame) is not tuple or len(frame) != 1 or type(frame[0]) is not bytes or len(frame[0]) != _NONCE_BYTES:
-            raise BadFrame("not a challenge")
+            raise BadFrame("it sent an invalid challenge in the handshake")
         self._nonces = (self._nonces[0], frame[0])
         self._expected = self._proof
         self._say((self._prove("dialer"),))
@@ -249,7 +249,7 @@ class Link(asyncio.Protocol):
     def _proof(self, frame: Any) -> None:
         """The other end's proof; the acceptor answers with its own."""
         if type(frame) is not tuple or len(frame) != 1 or type(frame[0]) is not bytes:
-            raise BadFrame("not a proof")
+            raise BadFrame("it sent a malformed authentication proof in the handshake")
         if not hmac.compare_digest(frame[0], self._prove("dialer" if self.accepted else "acceptor")):
             raise BadFrame("authentication failed, because the two nodes have different secrets")
         if self.accepted:

@@ -133,7 +133,7 @@ def decode(body: bytes | bytearray) -> tuple[int, Message]:
     """The sender's term and the message. Raises `BadFrame`, `BadMessage`."""
     fields = unpack(body)
     if type(fields) is not tuple or len(fields) < 2 or not _count(fields[0]) or type(fields[1]) is not str:
-        raise BadFrame("not an envelope")
+        raise BadFrame("the message does not start with a term and a message type")
     kind = fields[1]
     shape = SHAPES.get(kind)
     if shape is None:
@@ -148,7 +148,7 @@ def decode(body: bytes | bytearray) -> tuple[int, Message]:
     if kind == "append_entries":
         entries = message["entries"]
         if entries and (entries[0][1] != message["prevLogIdx"] + 1 or entries[0][2] < message["prevLogTerm"]):
-            raise BadMessage("append_entries whose entries do not follow their previous one")
+            raise BadMessage("append_entries whose entries do not follow prevLogIdx and prevLogTerm")
         if entries and entries[-1][2] > message["term"]:
             raise BadMessage("append_entries with entries of a later term")
     return fields[0], message

@@ -444,8 +444,8 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
         fit = self._voter_status.judge(joined_in(self._log.entries.span(self.applied_index + 1, self._log.last + 1)))
         for peer in sorted(self._voter_status.over - before):
             _log.warning(
-                "%s: ignoring the votes of %s: the log shows that it has rejoined without the directory that it "
-                "now runs on. Restore the newer directory, or start the missing nodes (see `outlast help "
+                "%s: ignoring the votes of %s: the log shows that it is using an outdated directory from before "
+                "it rejoined. Restore the newer directory, or start the missing nodes (see `outlast help "
                 "OPERATIONS`)",
                 self.selfNode.id,
                 peer,

@@ -166,19 +166,19 @@ class Log:
                 entries.restart(index)
             self.base = index
         elif index != entries.last + 1:
-            raise OutOfTurn(f"entry {index} after entry {entries.last}")
+            raise OutOfTurn(f"entry {index} cannot follow entry {entries.last}")
         entries.append(command, term)
 
     def truncate(self, index: int) -> None:
         """Forget `index` and all after it. Raises `OutOfTurn`."""
         if not self.base <= index <= self.last:
-            raise OutOfTurn(f"entries {self.base} to {self.last} truncated at {index}")
+            raise OutOfTurn(f"entries {self.base} to {self.last} cannot be truncated at {index}")
         self.entries.truncate(index)
 
     def move_base(self, index: int) -> None:
         """Let the log start at `index`. Earlier entries are kept until `forget`. Raises `OutOfTurn`."""
         if not index <= self.last:
-            raise OutOfTurn(f"entries {self.base} to {self.last} start at {index}")
+            raise OutOfTurn(f"a log with entries {self.base} to {self.last} cannot start at {index}")
         self.base = index
 
     def reset(self, entries: Sequence[Entry]) -> None:
@@ -194,7 +194,7 @@ class Log:
     def set_vote(self, term: int, vote: str | None) -> None:
         """Set the node's term, and its vote in that term. Raises `OutOfTurn` if the term is an earlier one."""
         if term < self.term:
-            raise OutOfTurn(f"term {term} after term {self.term}")
+            raise OutOfTurn(f"term {term} cannot follow term {self.term}")
         self.term = term
         self.vote = vote
 

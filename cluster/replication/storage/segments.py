@@ -348,7 +348,7 @@ class Segments:
         """The last segment, whose file has `size` bytes, must be complete and must be the newest that ever existed."""
         name, header = self._segments[-1].name, self._segments[-1].header
         if header.has_successor:
-            self._corrupt(name, size, f"segment {header.sequence + 1} should come after it, and is missing")
+            self._corrupt(name, size, f"the next segment, {header.sequence + 1}, is missing")
         # Older versions record no size, but they too sync the first block before they name a segment.
         synced_bytes = max(header.synced_bytes, _BLOCK_BYTES)
         if size < synced_bytes:
@@ -380,7 +380,7 @@ class Segments:
             try:
                 self._replay(content, record, segment)
             except (OutOfTurn, BadRecord) as error:
-                raise JournalCorrupt(self._disk, name, at, f"record {record.number} is impossible: {error}") from error
+                raise JournalCorrupt(self._disk, name, at, f"record {record.number} is invalid: {error}") from error
             except OtherFormat as error:
                 raise JournalRefused(f"{self._disk.where(name)}, byte {at}: {error}") from error
             self._number = record.number
@@ -405,7 +405,7 @@ class Segments:
             self._corrupt(name, 0, "it belongs to another journal")
         expected = self._segments[-1].header.sequence + 1
         if header.sequence != expected:
-            self._corrupt(name, 0, f"segment {expected} should come before it, and is missing")
+            self._corrupt(name, 0, f"an earlier segment, {expected}, is missing")
         if header.first_number != self._number + 1:
             self._corrupt(
                 *before,

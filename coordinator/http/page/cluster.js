@@ -14,7 +14,8 @@ const ROLES = { reader: "learner" }; // roles that are shown under another name 
 export function showHeadline(cluster, overview, participants) {
   const up = cluster.nodes.filter((node) => node.reachable).length;
   const all = cluster.nodes.length;
-  const lead = up === 0 ? "No node responds" : cluster.leader === null ? "No leader" : `${cluster.leader} is the leader`;
+  const lead = up === 0 ? "No node is responding"
+    : cluster.leader === null ? "No leader" : `${cluster.leader} is the leader`;
   const rest = up === all ? (all === 1 ? "the only node is up" : `all ${all} nodes are up`) : `${up} of ${all} nodes are up`;
   const members = cluster.nodes.filter((node) => node.counts !== false).length;
   say(byId("headline"), up === 0 ? lead : `${lead}, ${rest}${members < all ? `, ${plural(members, "voter")}` : ""}`);

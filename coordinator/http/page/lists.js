@@ -82,15 +82,15 @@ export function showLists({ list, path, text }, overview) {
 /** The table. */
 export function showRows({ list, path, after }, { rows, next, omitted }) {
   const older = next && make("p", {}, make("a", { href: `${path}?after=${next}`, "data-key": "older" },
-    rows.length ? "There may be older ones …" : "Nothing so far. Search older ones …"));
+    rows.length ? "Look for older transactions …" : "No matches so far. Search older transactions …"));
   show(byId("rows"), [location.hash, rows, next, omitted], () => {
-    if (!rows.length) return older ?? make("p", { class: "quiet" }, after ? "There are no older ones." : EMPTY[list]);
+    if (!rows.length) return older ?? make("p", { class: "quiet" }, after ? "No older transactions." : EMPTY[list]);
     return [make("table", {},
       make("thead", {}, make("tr", {}, ["State", "Transaction", "Participants", "Began", "Duration"].map((name) => (
         make("th", { scope: "col", class: name.toLowerCase() }, name)
       )))),
       make("tbody", {}, rows.map(row))), older,
-    omitted > 0 && make("p", { class: "quiet" }, `${plural(omitted, "newer one")} not shown.`)];
+    omitted > 0 && make("p", { class: "quiet" }, `${plural(omitted, "newer transaction")} not shown.`)];
   });
 }
 

@@ -72,7 +72,7 @@ async function refresh() {
       pause = Infinity;
       showAlone("Your answer", NOT_WHOLE);
     } else if (error.status || known.cluster === null) {
-      notice(error.status ? error.message : "No node responds. Retrying.");
+      notice(error.status ? error.message : "No node is responding. Retrying.");
     } else {
       showSilence(known.cluster);
     }
@@ -268,7 +268,8 @@ async function killLeader() {
   const done = await question({
     title: `Kill the leader, ${node}?`,
     text: [
-      `Its process gets kill -9. ${isEnough ? "The other nodes will elect a new leader and finish its transactions."
+      `This sends SIGKILL (kill -9) to its process. ${isEnough
+        ? "The other nodes will elect a new leader and finish its transactions."
         : "Too few nodes will remain, so nothing is decided until you restart one."}`,
       ["Start it again with ", make("code", {}, `${known.overview.start} ${node}`), "."],
     ],

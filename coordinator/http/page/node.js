@@ -57,7 +57,7 @@ export async function ask(path, { method = "GET", body, patienceMs = PATIENCE_MS
     const isInDoubt = doubt && response.status >= 500;
     throw new Trouble(response.status, isInDoubt ? `${detail.replace(/\.$/, "")}.${doubt}` : detail, answer.code);
   }
-  throw new Trouble(0, `No node responds.${doubt}`);
+  throw new Trouble(0, `No node is responding.${doubt}`);
 }
 
 function headers(body) {

@@ -18,7 +18,7 @@ const AWAITED = {
   step: () => "is running its step",
   undo: () => "is compensating its step",
   completion: () => "has started its step, and is waiting for someone to complete it",
-  date: (each) => `waits until ${clock(each.until)}`,
+  date: (each) => `is waiting until ${clock(each.until)}`,
 };
 
 /** Show the transaction. `changed` is called after an operator's action. */
@@ -180,9 +180,10 @@ function instructions(txn) {
     ];
   }
   const check = {
-    abort: "Then check in its data whether the step took effect and has not been compensated. Only in that case, compensate it manually.",
-    commit: "Then check in its data whether the step is done. If it is not, perform it manually.",
-  }[txn.decision] ?? "Then check in its data whether the step is done. Your answer decides the saga.";
+    abort: "Then check its data. "
+      + "Compensate the step manually only if it took effect and has not been compensated yet.",
+    commit: "Then check its data to see whether the step is done. If it is not, perform it manually.",
+  }[txn.decision] ?? "Then check its data to see whether the step is done. Your answer decides the saga's outcome.";
   return ["This changes no database, and Outlast will send no further messages for this step.",
     `First stop the participant, so that it cannot do the same work as you. ${check}`,
     "Start the participant again after you have recorded the outcome."];

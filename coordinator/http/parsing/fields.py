@@ -49,7 +49,9 @@ def payload(value: Mapping[str, Any], where: str, limits: Limits) -> bytes:
     """The payload of a branch as JSON text. Raises `BadRequest`, `Unprocessable`, `TooLarge`."""
     text = json_text(value.get("payload"), json_plain, where, ".payload")
     if len(text) > limits.max_payload_bytes:
-        raise TooLarge(f"{where}.payload has {len(text)} bytes; at most {limits.max_payload_bytes} (max_payload_bytes)")
+        raise TooLarge(
+            f"{where}.payload is {len(text)} bytes, but the limit is {limits.max_payload_bytes} (max_payload_bytes)"
+        )
     return text
 
 
@@ -67,7 +69,7 @@ def json_text(value: object, write: Callable[[object], bytes], *where: str) -> b
 
 
 def _too_deep(where: tuple[str, ...]) -> Unprocessable:
-    return Unprocessable(f"{''.join(where)} is nested more than {MAX_NESTING} deep", code="too_deep")
+    return Unprocessable(f"{''.join(where)} is nested more than {MAX_NESTING} levels deep", code="too_deep")
 
 
 def seconds(value: object, field: str, most: float, limit: str) -> float:

@@ -251,8 +251,8 @@ _PROTOCOLS: Final = tuple(PROTOCOLS)
 
 _NOT_OFFERED: Final = {
     "3pc": "three-phase commit can leave data inconsistent during a network partition (`outlast help CLI`)",
-    "paxos": "Paxos Commit blocks as rarely as 2pc does here, and each participant would have to vote to several nodes "
-    "(`outlast help CLI`)",
+    "paxos": "Paxos Commit would block no less often than Outlast's 2pc, and each participant would have to send its "
+    "vote to several nodes (`outlast help CLI`)",
     "tcc": "for TCC, use 2pc with operations that reserve (`outlast help PROTOCOLS`)",
 }
 """Protocols that users may ask for, each with the reason why it is not offered or what to use instead."""
@@ -268,7 +268,10 @@ def _protocol(body: Mapping[str, Any], known: tuple[str, ...]) -> str:
 
 
 def _too_many_branches(count: int, limits: Limits) -> Unprocessable:
-    return Unprocessable(f"{count} branches; at most {limits.max_branches} (max_branches)", code="too_many_branches")
+    return Unprocessable(
+        f"the request has {count} branches, but the limit is {limits.max_branches} (max_branches)",
+        code="too_many_branches",
+    )
 
 
 def _branches(value: object, limits: Limits, *, is_saga: bool) -> tuple[BranchPlan, ...]:

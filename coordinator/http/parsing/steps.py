@@ -94,7 +94,7 @@ def check_plan(
     """
     size = sum(len(plan.payload) for plan in plans)
     if size > limits.max_saga_bytes:
-        raise TooLarge(f"the payloads have {size} bytes together; at most {limits.max_saga_bytes} (max_saga_bytes)")
+        raise TooLarge(f"the payloads total {size} bytes, but the limit is {limits.max_saga_bytes} (max_saga_bytes)")
     before = _checked_order(tuple([replace(plan, payload=b"") for plan in plans]))
     for index, (plan, item) in enumerate(zip(plans, items, strict=True)):
         if may_refer(plan.payload):
@@ -107,7 +107,7 @@ def check_plan(
     least_ms = _longest_ms(plans, before, (_WAIT,))
     if least_ms >= timeout_ms:
         raise Unprocessable(
-            f"the saga has {timeout_ms / 1000:.10g} s (timeout_s), but the waits before the decision take "
+            f"the saga's timeout is {timeout_ms / 1000:.10g} s (timeout_s), but the waits before the decision take "
             f"{least_ms / 1000:.10g} s: it would always time out",
             code="invalid_timeout",
         )
@@ -167,7 +167,7 @@ def _check_kinds(kinds: Mapping[str, StepKind], before: Mapping[str, Collection[
     pivots = [name for name, kind in kinds.items() if kind is _PIVOT]
     if len(pivots) > 1:
         raise Unprocessable(
-            f"{pivots[0]} and {pivots[1]} are both pivots: a saga has only one, after which nothing can be refused",
+            f"{pivots[0]} and {pivots[1]} are both pivots: a saga can have only one, and no later step can be refused",
             code="second_pivot",
         )
     for name, kind in kinds.items():
@@ -175,8 +175,8 @@ def _check_kinds(kinds: Mapping[str, StepKind], before: Mapping[str, Collection[
             late = next((other for other in kinds if other in before[name] and kinds[other] in (_PIVOT, _RETRY)), None)
             if late is not None:
                 raise Unprocessable(
-                    f"{name} is a {kind}, which can be refused, and comes after {late}, which is a {kinds[late]}: "
-                    "only retry steps and waits can follow it",
+                    f"{name} is a {kind}, which can be refused, but it comes after the {kinds[late]} step {late}: "
+                    f"only retry steps and waits can follow {late}",
                     code="step_too_late",
                 )
     for pivot in pivots:
@@ -184,8 +184,8 @@ def _check_kinds(kinds: Mapping[str, StepKind], before: Mapping[str, Collection[
             beside = name != pivot and name not in before[pivot] and pivot not in before[name]
             if beside and (kind is _STEP or (kind is _WAIT and not _is_late(name, kinds, before))):
                 raise Unprocessable(
-                    f"{name} comes neither before the pivot {pivot} nor after it; put it into `after` of {pivot}, "
-                    "or of one of its predecessors",
+                    f"{name} comes neither before the pivot {pivot} nor after it; add it to the `after` list of "
+                    f"{pivot} or of one of its predecessors",
                     code="beside_pivot",
                 )
 

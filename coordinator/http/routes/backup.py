@@ -124,10 +124,10 @@ class BackupRoutes(RouteGroup):
         parsing.check_query(request.query, ("above_epoch",))
         text = request.query.get("above_epoch", "0")
         if not (text.isascii() and text.isdigit() and len(text) < 8):
-            raise Unprocessable("above_epoch must be an epoch")
+            raise Unprocessable("above_epoch must be an integer from 0 to 9999999")
         length, most = request.content_length, self._limits.max_restore_bytes
         if length is not None and length > most:
-            raise TooLarge(f"the backup has {length} bytes; at most {most} (max_restore_bytes)")
+            raise TooLarge(f"the backup is {length} bytes, but the limit is {most} (max_restore_bytes)")
 
         async def here() -> web.StreamResponse:
             self._requests.require_restorable()

@@ -79,7 +79,8 @@ class Members(RouteGroup):
         node, known = request.parts["node"], self._log.members()
         if node not in known:
             raise NotFound(
-                f"{self._config.node} knows no node {node[:100]!r}, only {', '.join(known)}. If it is new, it needs a "
-                "[[nodes]] entry in every node's file, and each node must be restarted (`outlast help OPERATIONS`)"
+                f"node {node[:100]!r} is unknown to {self._config.node} (known nodes: {', '.join(known)}). "
+                "If it is new, it needs a [[nodes]] entry in every node's file, and each node must be restarted "
+                "(`outlast help OPERATIONS`)"
             )
         return node

@@ -43,7 +43,7 @@ def test_a_confirmed_run_shows_progress_and_what_was_not_checked(arguments, caps
     out, err = capsys.readouterr()
     assert "does real work" in err
     assert "sagas: overlapping messages" in err
-    assert "such as a double refund: give a command that shows them with --look" in out
+    assert "such as a double refund: use --look to give a command that shows them" in out
     assert out.endswith("No rule was broken. Effects on the data were not checked: pass --look.\n")
 
 

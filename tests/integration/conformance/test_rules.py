@@ -244,7 +244,7 @@ async def test_the_report_shows_the_shortest_sequence_the_expectation_and_the_se
         "  expected: the response to the last do is refused\n"
         '  manual:   outlast help PARTICIPANT_API, "Rules for sagas"\n'
     )
-    assert "  rule 5: give a payload that is refused with --refused\n" in text
+    assert "  rule 5: use --refused to give a payload that the participant refuses\n" in text
     assert "fix rule 22 first" in text
     assert text.endswith("Broken: rule 22.")
 

@@ -154,7 +154,7 @@ async def test_aborted_transactions_are_listed_with_their_reasons(tab: Tab, scri
         for text in ("ann/order-59", "stock refused: sold out"):
             await tab.sees(text)
         assert "ann/order-0" not in await tab.run("document.body.innerText")
-        await tab.click("There may be older ones")
+        await tab.click("Look for older transactions")
         await tab.sees("ann/order-0")
         await search(tab, "ORDER-0")
         await tab.sees("With “ORDER-0”")

@@ -533,7 +533,7 @@ async def test_a_connection_lost_during_the_prepare_leaves_the_outcome_unknown_u
     async with breaking_before(dsn) as (breaking, through), bench_on(dsn, through=through) as bench:
         gid = bench.gid()
         breaking.at(b"PREPARE TRANSACTION", reaches=reaches)
-        with pytest.raises(Unavailable, match="the connection was lost while the branch was prepared"):
+        with pytest.raises(Unavailable, match="the connection was lost while the branch was being prepared"):
             await bench.prepare(gid)
         assert breaking.broke
         assert (await bench.held() == {prepared_name(gid)}) is reaches
@@ -668,7 +668,7 @@ async def test_a_misconfigured_server_is_rejected_with_the_setting_to_change():
 
 async def test_too_few_max_connections_are_rejected_with_the_setting_to_change(dsn):
     manager = PostgresManager(dsn, operations, settings=PreparedSettings(work_connections=190))
-    with pytest.raises(Misconfigured, match="may open 206: as a superuser run ALTER SYSTEM SET max_connections = 412"):
+    with pytest.raises(Misconfigured, match="may open 206 connections: .* run ALTER SYSTEM SET max_connections = 412"):
         await manager.open()
     await manager.close()
 

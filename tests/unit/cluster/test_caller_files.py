@@ -118,7 +118,7 @@ def test_renewing_a_client_and_its_caller_renews_the_token_if_there_is_one(tmp_p
     [
         ("--caller web", "NAME=ROLE"),
         ("--caller web=client:", "NAME=ROLE"),
-        ("--caller ../web=client", "cannot name a caller"),
+        ("--caller ../web=client", "is not a valid caller name"),
         ("--caller web=reader:stock", "only clients and participants"),
         ("--caller web=client --caller Web=reader", "given twice"),
         ("--caller web=client --caller admin=operator", "--renew"),

@@ -131,7 +131,7 @@ def test_invalid_request_arguments_are_reported(
     [
         (["null", "--register", "http://127.0.0.1:9"], "--register needs --name"),
         (["null", "--name", "Stock", "--register", "http://127.0.0.1:9"], "--name cannot be 'Stock': it begins with a"),
-        (["null", "--database", "x.db"], "--database is for sqlite, and not for null"),
+        (["null", "--database", "x.db"], "--database is for sqlite, not for null"),
         (["null", "--coordinator", "nonsense"], "must be an http URL"),
         (["null", "--name", "a", "--register", "127.0.0.1:9"], "--register 127.0.0.1:9 is not a node's URL"),
         (["sqlite"], "needs --operations"),
@@ -820,7 +820,7 @@ async def test_a_url_with_the_wrong_scheme_is_told_the_right_one(fake: tuple[Fak
     fake[0].answers = [(200, {"transactions": []})]
     wrong = fake[1].replace("http:", "https:")
     async with Caller([wrong]) as caller:
-        with pytest.raises(OtherScheme, match=f"{wrong} speaks http, not https: write {fake[1]}"):
+        with pytest.raises(OtherScheme, match=f"{wrong} speaks http, not https: use {fake[1]}"):
             await caller.anywhere("GET", "/x", within_s=60)
     app = web.Application()
     runner = web.AppRunner(app, access_log=None)
@@ -828,7 +828,7 @@ async def test_a_url_with_the_wrong_scheme_is_told_the_right_one(fake: tuple[Fak
     await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=acceptor(Pki(tmp_path).node("n1"))).start()
     url = f"http://127.0.0.1:{runner.addresses[0][1]}"
     async with Caller([url]) as caller:
-        with pytest.raises(OtherScheme, match=f"{url} speaks https, not http: write https://"):
+        with pytest.raises(OtherScheme, match=f"{url} speaks https, not http: use https://"):
             await caller.anywhere("GET", "/x", within_s=60)
     await runner.cleanup()
 

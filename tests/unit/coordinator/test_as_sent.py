@@ -73,7 +73,7 @@ async def test_payload_size_is_measured_in_utf_8_bytes(node: RunningNode, null: 
         raw = f'{{"branches":[{{"participant":"stock","payload":"{text}"}}]}}'.encode()
         reply = await node.call("POST", "/v1/transactions", raw=raw)
         assert reply.status == status
-    assert f"has {most + 2} bytes; at most {most}" in reply.json["detail"]
+    assert f"is {most + 2} bytes, but the limit is {most}" in reply.json["detail"]
 
 
 # ------------------------------------------------------------------------------------------------ requests again

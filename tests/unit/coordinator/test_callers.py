@@ -32,7 +32,7 @@ def test_a_participant_is_limited_to_its_own_name_by_default() -> None:
         ("[web]", "must be one of monitor, reader"),
         ('[web]\nrole = ["client"]', "must be one of"),
         ('[token]\nrole = "reader"', "reserved"),
-        ('["(signed link)"]\nrole = "reader"', "cannot name a caller"),
+        ('["(signed link)"]\nrole = "reader"', "is not a valid caller name"),
         ('[web.example]\nrole = "client"', "in quotes"),
         (f'{CLIENT}participant = ["stock"]', "no setting 'participant'"),
         (f'{CLIENT}participants = "stock"', "list of strings"),

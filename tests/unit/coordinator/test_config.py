@@ -91,7 +91,7 @@ def test_omitted_settings_get_their_defaults(tmp_path):
         ("[limits]\nmax_branches = 8", "", None),
         ('id = "n3"', "", "nodes lacks id"),
         ('id = "n3"', 'id = "n2"', "two nodes have the same id"),
-        ('node = "n2"', 'node = "n9"', "node 'n9' is not among nodes: n1, n2, n3"),
+        ('node = "n2"', 'node = "n9"', "node 'n9' is not among the configured nodes: n1, n2, n3"),
         ('node = "n2"', 'node = "n2', "is not TOML"),
     ],
 )

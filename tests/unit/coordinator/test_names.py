@@ -40,7 +40,7 @@ BAD = {
     "lager-süd": "it contains 'ü'",
     "größe": "it contains 'ö'",
     "stock/eu": "it contains '/'",
-    "stock\n": "it ends with a line end",
+    "stock\n": "it ends with a line break",
     "a\tb": "it contains a tab",
     "": "it is empty",
 }

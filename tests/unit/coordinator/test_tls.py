@@ -869,7 +869,7 @@ async def test_a_participant_in_doubt_trusts_only_verified_coordinators(
         )
         resolver = Resolver(settings, finish, held=held)
         resolver.start(found, tls=coordinator_context(settings))
-        await eventually(lambda: "does not answer" in caplog.text)
+        await eventually(lambda: "is not responding" in caplog.text)
         await resolver.stop()
         assert not finished
         assert not lied

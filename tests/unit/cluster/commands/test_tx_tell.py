@@ -67,7 +67,7 @@ async def test_a_lost_record_is_not_reported_as_a_success(tx, node, scripted, ab
     await eventually(lambda: any(txn.branches[1].contradiction for txn in node.node.ledger.unfinished.values()))
     scripted.rule = only_for_the_command(rule)
     got, said = await tx("resolve", gid, "--branch", "pay", "--abort", "--tell")
-    assert (got, "nothing: it has no record" in said) == (status, True)
+    assert (got, ": it has no record of the" in said) == (status, True)
 
 
 @pytest.mark.parametrize(("protocol", "status"), [("saga", 3), ("2pc", 0)])
@@ -75,7 +75,7 @@ async def test_a_missing_record_is_reported_before_the_nodes_have_noticed_it(tx,
     gid = await aborting(protocol, on("do", saying({"state": "done"})), saying({}, 500))
     scripted.rule = only_for_the_command(without_record)
     got, said = await tx("resolve", gid, "--branch", "pay", "--abort", "--tell")
-    assert (got, "nothing: it has no record" in said) == (status, True)
+    assert (got, ": it has no record of the" in said) == (status, True)
 
 
 async def test_a_step_that_is_already_marked_as_undone_is_not_reported_as_compensated_now(tx, scripted, aborting):

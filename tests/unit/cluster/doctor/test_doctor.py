@@ -572,12 +572,12 @@ def test_records_of_steps_are_too_many_only_if_their_sagas_have_ended():
     [
         (
             TransactionStatus(kind=GidStatus.DECIDED, decision="commit"),
-            "it is not confirmed yet",
+            "the reservation has not been confirmed yet",
             "find out why its confirm fails",
         ),
         (
             TransactionStatus(kind=GidStatus.DECIDED, decision="abort"),
-            "it is not cancelled yet",
+            "the reservation has not been cancelled yet",
             "find out why its cancel fails",
         ),
         (TransactionStatus(kind=GidStatus.IN_FLIGHT), "the cluster has not decided yet", f"outlast tx show {GID}"),
@@ -592,7 +592,7 @@ def test_an_old_reservation_is_reported(status, says, todo):
     participants.judge(facts, report, cluster="shop", known={GID: status}, limit_s=60)
     (found,) = report.findings
     assert found.code == ("prepared_forgotten" if status.kind is GidStatus.FORGOTTEN else "reserved_too_long")
-    assert found.what.startswith(f"branch stock of {GID} has kept a reservation for 100")
+    assert found.what.startswith(f"branch stock of {GID} has held a reservation for 100")
     assert says in found.what
     assert "the reserved resources are unavailable to others" in found.what
     assert todo in found.todo
@@ -628,7 +628,7 @@ def test_participant_findings_and_an_unresponsive_participant():
     assert {each.code for each in wanted.findings} == {"lock_wanted"}
     assert [each.severity for each in wanted.sorted()] == [Severity.CRITICAL, Severity.WARNING, Severity.WARNING]
     assert wanted.findings[1].todo.endswith("outlast tx show shop-2-1-7 --url URL (a node of shop-2)")
-    assert "3 branches wait for it, and 14 were refused recently" in wanted.sorted()[0].what
+    assert "3 branches are waiting for it, and 14 were refused recently" in wanted.sorted()[0].what
     assert f"outlast tx show {GID}" in wanted.sorted()[0].todo
     unsent = Report()
     row = {"topic": "order.placed", "since": 905.0, "heard": False, "trouble": None}

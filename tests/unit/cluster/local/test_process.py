@@ -9,7 +9,7 @@ from outlast.cluster.local.process import Identity, Process, Program
 from tests.support.waiting import wait_until
 
 AT = "2026-11-22 01:47:41,356"
-REASON = f"{AT} CRITICAL outlast.coordinator: node n2 stops: its log is not here"
+REASON = f"{AT} CRITICAL outlast.coordinator: node n2 is exiting: its log is not here"
 
 
 @pytest.mark.parametrize(

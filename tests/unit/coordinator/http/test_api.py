@@ -1081,7 +1081,9 @@ async def test_urls_of_participants_are_checked(node: RunningNode, url: Any) -> 
 async def test_invalid_urls_are_explained_and_valid_ones_normalized(node: RunningNode) -> None:
     reply = await node.call("PUT", "/v1/participants/stock", {"url": "http://127.0.0.1:7201,http://127.0.0.1:7202"})
     assert reply.code == "invalid_url"
-    assert reply.json["detail"] == "url is not a valid participant URL: it must name one host, not several with commas"
+    assert reply.json["detail"] == (
+        "url is not a valid participant URL: it must name one host, not a comma-separated list"
+    )
     reply = await node.call("PUT", "/v1/participants/stock", {"url": " http://127.0.0.1:9/\u00e9/"})
     assert reply.json["url"] == "http://127.0.0.1:9/%C3%A9"
 

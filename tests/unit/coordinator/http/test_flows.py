@@ -158,7 +158,7 @@ async def test_a_participant_that_cannot_report_its_events_is_listed_with_the_ca
     await node.register("stock", scripted.url)
     for body, trouble in (
         ({"code": "unavailable", "cause": "database_unreachable"}, "its database cannot be reached"),
-        ({"code": "unavailable"}, "status 503 to GET /events"),
+        ({"code": "unavailable"}, "GET /events returned status 503"),
     ):
         scripted.rule = saying(body, 503)
         assert (await flow(node))["unanswered"] == [{"participant": "stock", "trouble": trouble}]

@@ -92,8 +92,8 @@ def test_valid_plans_are_accepted(branches):
         ([step("w", "wait", for_s=1), step("b", payload={"$result": "w"})], "invalid_result", "a wait has no result"),
         ([step("p", "pivot"), step("q", "pivot")], "second_pivot", "p and q"),
         ([step("p", "pivot"), step("q", "pivot", "")], "second_pivot", "p and q"),
-        ([step("p", "pivot"), step("s")], "step_too_late", "s is a step, which can be refused, and comes after p"),
-        ([step("r", "retry"), step("s")], "step_too_late", "after r, which is a retry"),
+        ([step("p", "pivot"), step("s")], "step_too_late", "can be refused, but it comes after the pivot step p"),
+        ([step("r", "retry"), step("s")], "step_too_late", "after the retry step r"),
         ([step("r", "retry"), step("w", "wait", for_s=1), step("s")], "step_too_late", "after r"),
         ([step("r", "retry"), step("p", "pivot")], "step_too_late", "p is a pivot"),
         ([step("p", "pivot"), step("s", after="")], "beside_pivot", "s comes neither before the pivot p"),
@@ -148,7 +148,7 @@ def test_a_saga_that_names_no_timeout_gets_the_time_that_its_plan_needs(branches
         new_transaction(given, Limits())[0].hashed()
         == new_transaction({**given, "timeout_s": 10}, Limits())[0].hashed()
     )
-    with pytest.raises(Unprocessable, match="the saga has 2592000 s"):
+    with pytest.raises(Unprocessable, match="the saga's timeout is 2592000 s"):
         new_transaction({**body, "branches": [step(name, "wait", for_s=1_296_000) for name in "ab"]}, Limits())
 
 

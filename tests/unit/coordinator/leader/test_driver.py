@@ -767,7 +767,7 @@ async def test_an_unexpected_exception_from_the_log_is_reported(
     led.replicas.fail(RuntimeError("planted"))
     with pytest.raises(OutcomeUnknown):
         await task
-    assert "failed a proposal with an unexpected exception" in caplog.text
+    assert "a log proposal failed with an unexpected exception" in caplog.text
 
 
 async def test_submissions_with_an_unknown_result_do_not_use_up_capacity_forever(null: Participant) -> None:

@@ -173,7 +173,7 @@ async def test_a_request_with_topics_waits_until_every_node_understands_them() -
     async with running(log=log) as node:
         reply = await node.call("PUT", WHERE, {"url": URL, "topics": ["paid"]})
         assert (reply.status, reply.code) == (503, "not_before_upgrade")
-        assert f"topics of participants need level {TOPICS}, and this cluster is at" in reply.json["detail"]
+        assert f"topic subscriptions need level {TOPICS}, and this cluster is at" in reply.json["detail"]
         assert (await node.call("PUT", WHERE, {"url": URL, "topics": []})).status == 200, "all else goes on"
 
 

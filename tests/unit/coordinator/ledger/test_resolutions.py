@@ -458,4 +458,4 @@ async def test_tell_does_not_report_a_compensation_that_the_participant_no_longe
 
     scripted.rule = on("undo", saying({"state": "undone"}), saying({"steps": True, "branches": records}))
     got, _, err = await tx(*command, "--tell")
-    assert (got, "bank has compensated nothing" in err) == (status, not records)
+    assert (got, "bank ran no compensation" in err) == (status, not records)

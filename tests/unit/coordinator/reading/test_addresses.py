@@ -93,7 +93,7 @@ def test_valid_urls(typed, url):
         ("ftp://a", "begins with ftp://"),
         ("http://a b", "contains whitespace"),
         ("http://a/\r\nX: y", "invisible character"),
-        ("http://a,b:25010", "one host, not several"),
+        ("http://a,b:25010", "one host, not a comma-separated list"),
         ("http://a*b:25010", "'a\\*b' is neither a host name"),
         ("http://127.0.0.1\\foo:25010", "a backslash: write / instead"),
         ("http://127.0.0.1:", "the port is missing"),

@@ -277,7 +277,7 @@ def test_old_events_are_deleted_after_a_long_time_without_a_subscriber(caplog: p
         recent = outbox.publish(ago_s=-UNHEARD_S)  # stays recent however slowly this test runs
         await asyncio.sleep(10)
         assert (list(outbox.outbox), outbox.delivery) == ([recent], {})
-        assert said(caplog, "ALARM: deleted 1 events on placed, which have had no subscriber") == 1
+        assert said(caplog, "ALARM: deleted 1 events on topic placed, which have had no subscriber") == 1
         assert said(caplog, "ALARM: deleted 1 events for stock, which have had no subscriber") == 1
 
     play(main)
@@ -343,7 +343,7 @@ def test_a_service_without_a_name_reports_how_to_set_it(caplog: pytest.LogCaptur
         world.orders.outbox.publish()
         await asyncio.sleep(MINUTE_S)
         (record,) = caplog.records
-        assert "events are delayed: this service must know its name and its coordinators: --name" in record.getMessage()
+        assert "events are delayed: this service needs a name and coordinator URLs: pass --name" in record.getMessage()
         assert world.orders.outbox.outbox
 
     play(main)
@@ -360,7 +360,7 @@ def test_events_use_the_cluster_of_the_first_coordinator(caplog: pytest.LogCaptu
         world.orders.outbox.publish()
         await asyncio.sleep(MINUTE_S)
         assert world.stock.told == {}
-        assert said(caplog, f"events are delayed: no node of the cluster of {world.url('one')} answers") == 1
+        assert said(caplog, f"events are delayed: cannot reach any node in the cluster of {world.url('one')}") == 1
         await world.node("one")
         for service in ("orders", "stock"):
             await world.register("one", service, "placed")

@@ -575,7 +575,7 @@ async def test_errors_of_an_unavailable_manager_are_logged_once_and_then_counted
                 batches += 1
     *first, last = (record.getMessage() for record in caplog.records if record.levelno == logging.ERROR)
     assert set(first) == {"the outcome of a batch of 1 is unknown: the disk is full"}
-    assert last == f"{first[0]}; {batches - len(first) - 1} more batches since the last such line"
+    assert last == f"{first[0]}; {batches - len(first) - 1} more batches failed since this was last logged"
 
 
 async def test_a_manager_that_loses_answers_is_detected(caplog):

@@ -221,7 +221,7 @@ async def test_a_saga_may_be_unfinished_and_is_not_wrong(shop):
         (payments.DATABASE, "DELETE FROM charge", "no charge"),
         (orders.DATABASE, "DELETE FROM letter", None),  # perhaps it is still to be written
         (orders.DATABASE, "DELETE FROM parcel", "the parcel is for order None"),
-        (orders.DATABASE, "UPDATE letter SET order_id = 'B'", "the letter about B"),
+        (orders.DATABASE, "UPDATE letter SET order_id = 'B'", "the letter is for B"),
         (orders.DATABASE, "UPDATE purchase SET order_id = 'B'", "a parcel for order A-1, but no such order"),
     ],
 )

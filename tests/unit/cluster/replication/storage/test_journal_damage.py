@@ -277,7 +277,7 @@ def test_a_missing_segment_is_refused() -> None:
     for name in names(disk)[1:-1]:
         trial = disk.copy()
         trial.remove(name)
-        with pytest.raises(JournalCorrupt, match="should come before it, and is missing"):
+        with pytest.raises(JournalCorrupt, match=r"an earlier segment, \d+, is missing"):
             opened(trial)
 
 
@@ -290,7 +290,7 @@ def test_a_missing_newest_segment_is_refused(upgraded: bool) -> None:
         disk.kill()
     count = len(names(disk))
     disk.remove(names(disk)[-1])
-    with pytest.raises(JournalCorrupt, match=f"segment {count} should come after it, and is missing"):
+    with pytest.raises(JournalCorrupt, match=f"the next segment, {count}, is missing"):
         opened(disk)
 
 
@@ -379,7 +379,7 @@ def test_records_that_verify_and_make_no_sense_are_refused() -> None:
         journal.sync_now()
         journal._segments.append([record], JournalState())
         journal.close()
-        with pytest.raises(JournalCorrupt, match="impossible"):
+        with pytest.raises(JournalCorrupt, match="is invalid: "):
             opened(disk)
 
 
