@@ -4,9 +4,10 @@ A `Saga` cannot copy its payloads, because a program may fill them in after it h
 """
 
 from collections.abc import Iterator
+from dataclasses import is_dataclass
 from itertools import chain
 from operator import is_
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 
 class _Seen(NamedTuple):
@@ -42,17 +43,24 @@ class PayloadContents:
 
 
 def strings_in(payload: object) -> Iterator[str]:
-    """The strings in a payload's dicts, lists and tuples, including the keys."""
+    """The strings in a payload's containers, dataclasses and Pydantic models."""
     visited: set[int] = set()  # a payload that contains itself is rejected only when it is submitted
     ahead = [payload]
     while ahead:
         part = ahead.pop()
         if isinstance(part, str):
             yield part
-        elif isinstance(part, dict | list | tuple) and id(part) not in visited:
+        elif id(part) not in visited:
             visited.add(id(part))
             ahead += _items(part)
 
 
-def _items(container: dict[Any, Any] | list[Any] | tuple[Any, ...]) -> list[object]:
-    return list(chain.from_iterable(container.items()) if isinstance(container, dict) else container)
+def _items(value: object) -> list[object]:
+    if isinstance(value, dict):
+        return list(chain.from_iterable(value.items()))
+    if isinstance(value, list | tuple | set | frozenset):
+        return list(value)
+    if is_dataclass(type(value)) or hasattr(type(value), "model_fields"):
+        # Not by field name: reading an expired attribute of an ORM object would run a query.
+        return list(getattr(value, "__dict__", {}).values())
+    return []

@@ -37,7 +37,7 @@ _VALUE_METHODS: Final = (
 )
 """The special methods that Python calls when a value is formatted, compared, tested or used in arithmetic."""
 
-_PLACEHOLDER_REPR: Final = re.compile(r"<placeholder for the result of step (?P<step>[\w.-]+)[ >]")
+_PLACEHOLDER_REPR: Final = re.compile(r"<what (?P<step>[\w.-]+) returned(?:>| at /)")
 
 _PLACEHOLDER_ADVICE: Final = (
     "pass the placeholder unchanged in a later step's payload, and let that step's operation format it, compare it or "
@@ -67,10 +67,14 @@ class _Placeholder(Encodable):
         return {MARK: self._name} | ({"at": self._at} if self._at else {})
 
     def __repr__(self) -> str:
-        return f"<placeholder for the result of step {self._name}{f' at {self._at}' if self._at else ''}>"
+        # This text must not change: if a payload contains it, a retry after an upgrade has to send the same body.
+        return f"<what {self._name} returned{f' at {self._at}' if self._at else ''}>"
+
+    def _description(self) -> str:
+        return f"the result of step {self._name}{f' at {self._at}' if self._at else ''}"
 
     def _unknown(self, *_: object) -> NoReturn:
-        raise TypeError(f"{self!r} has no value until the saga runs: {_PLACEHOLDER_ADVICE}")
+        raise TypeError(f"{self._description()} has no value until the saga runs: {_PLACEHOLDER_ADVICE}")
 
 
 for _method in _VALUE_METHODS:
@@ -108,16 +112,16 @@ class _TypedPlaceholder(_Placeholder):
             if (field := (fields_in(kind) or {}).get(name)) is not None:
                 if omits_default(kind, name):
                     raise TypeError(
-                        f"{self!r} may lack the field {name!r}, because {describe(kind)} has omit_defaults=True. "
-                        "Pass the whole object, or remove that option"
+                        f"{self._description()} may lack the field {name!r}, because {describe(kind)} has "
+                        "omit_defaults=True. Pass the whole object, or remove that option"
                     )
                 is_root = getattr(kind, "__pydantic_root_model__", False)  # sent as the value of its only field
                 return _TypedPlaceholder(self._name, self._at if is_root else self._pointer_to(field.key), field.hint)
         if Any in kinds:
             return self[name]
         raise AttributeError(
-            f"{self!r} has the type {' or '.join(map(describe, kinds))}, which has no field {name!r}. Methods and "
-            "properties are not available before that step is done"
+            f"{self._description()} has the type {' or '.join(map(describe, kinds))}, which has no field {name!r}. "
+            "Methods and properties are not available before that step is done"
         )
 
     def __getitem__(self, key: str | int) -> "_TypedPlaceholder":

@@ -113,7 +113,7 @@ async def test_invalid_member_commands_change_nothing(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path / "c", settings=UNHURRIED) as cluster:
         here, afar = ("--data", cluster.data), ("--url", cluster.url("n1"))
         await asyncio.gather(
-            refused("at least 3 voters are required: add others first", "remove", "n3", *here),
+            refused("at least 3 voters are required, but this removal would leave 2", "remove", "n3", *here),
             refused(r"node 'n4' is unknown.* needs a \[\[nodes\]\] entry in every node's file", "add", "n4", *afar),
             refused("'N4' is not a valid name for a local node: use n and a number", "add", "N4", *here),
         )

@@ -3,6 +3,7 @@
 import copy
 import json
 import pickle
+from dataclasses import make_dataclass
 from decimal import Decimal
 
 import pytest
@@ -75,7 +76,7 @@ def test_steps_at_one_participant_get_names_of_their_own():
 def test_any_part_of_a_result_can_be_referenced():
     stock = Saga().step("stock")
     assert json_value(json_of(stock["lines"][0]["a/b"]["c~d"])) == {"$result": "stock", "at": "/lines/0/a~1b/c~0d"}
-    assert repr(stock["lines"][0]) == "<placeholder for the result of step stock at /lines/0>"
+    assert repr(stock["lines"][0]) == "<what stock returned at /lines/0>"
     for odd in (-1, 1.5, None, True):
         with pytest.raises(TypeError, match="a part of a result"):
             stock[odd]
@@ -111,8 +112,9 @@ def test_a_placeholder_that_was_formatted_into_a_string_is_reported(as_text, cap
     Saga().retry(send.call(lines=[text]))  # another saga may quote the text, for example in an error report
     assert caplog.text == ""
 
-    plan.retry("mail", {"lines": [text]})
-    assert "was formatted into a string" in caplog.text
+    for lines in ([text], {text}, make_dataclass("Letter", ["body"])(text)):
+        plan.retry("mail", {"lines": lines})
+    assert caplog.text.count("was formatted into a string") == 3
 
 
 def test_a_step_can_be_compared_hashed_copied_and_used_as_a_boolean():
@@ -122,7 +124,7 @@ def test_a_step_can_be_compared_hashed_copied_and_used_as_a_boolean():
     assert stock != money and stock != None  # noqa: E711, PT018
     assert {stock, money, stock} == {money, stock}
     for result in (copy.deepcopy(stock), pickle.loads(pickle.dumps(stock["a"]))):
-        assert repr(result).startswith("<placeholder for the result of step stock")
+        assert repr(result).startswith("<what stock returned")
     with pytest.raises(TypeError, match="has no value until"):
         str(stock)
     with pytest.raises(TypeError, match="has no value until"):
