@@ -56,7 +56,7 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
     resolve = f"outlast tx resolve {gid} --branch {branch}"
     is_unsendable = (each["trouble"] or "").startswith("no_result:")
     # A participant that keeps running may finish the work itself, and one that did not answer may have done so already.
-    stop_and_check = f"stop {participant}, and check in its data"
+    stop_and_check = f"stop {participant}, and check its data to see"
     if each["for"] in ("undo", "operator"):
         what = "compensate"
         by_hand = (

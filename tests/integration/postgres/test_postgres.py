@@ -668,7 +668,7 @@ async def test_a_misconfigured_server_is_rejected_with_the_setting_to_change():
 
 async def test_too_few_max_connections_are_rejected_with_the_setting_to_change(dsn):
     manager = PostgresManager(dsn, operations, settings=PreparedSettings(work_connections=190))
-    with pytest.raises(Misconfigured, match="may open 206 connections: .* run ALTER SYSTEM SET max_connections = 412"):
+    with pytest.raises(Misconfigured, match=r"may open 206 connections: .* run ALTER SYSTEM SET max_connections = 412"):
         await manager.open()
     await manager.close()
 

@@ -474,7 +474,7 @@ def test_a_failing_step_is_reported_with_its_error_and_the_command_to_resolve_it
     assert "closed" in found.what
     assert f"outlast tx resolve {GID} --branch money {command}" in found.todo
     assert "retries within a minute, and shows the last error until then" in found.todo
-    assert "stop bank, and check in its data whether the step" in found.todo, "or the work may be done twice"
+    assert "stop bank, and check its data to see whether the step" in found.todo, "or the work may be done twice"
     assert "give-up" not in found.todo, "that command is only for events"
 
 
@@ -489,7 +489,7 @@ def test_a_step_whose_input_a_restore_has_lost_may_already_have_run():
     trouble = "no_result: the result of approval was not kept: result_lost: the restored backup is older"
     txn = saga("commit", waits_for("step", trouble=trouble, stuck=True))
     (found,) = judged(facts_of(says("n1"), unfinished=[txn])).findings
-    assert "check in its data whether the step is done" in found.todo
+    assert "check its data to see whether the step is done" in found.todo
 
 
 def test_a_step_that_waits_for_a_repair_is_named_long_before_its_deadline():

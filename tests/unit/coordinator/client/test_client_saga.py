@@ -93,7 +93,7 @@ def test_any_part_of_a_result_can_be_referenced():
     ],
 )
 def test_using_a_result_placeholder_as_a_value_raises(use):
-    with pytest.raises(TypeError, match="step stock at /sku> has no value until the saga runs"):
+    with pytest.raises(TypeError, match="step stock at /sku has no value until the saga runs"):
         use(Saga().step("stock")["sku"])
 
 

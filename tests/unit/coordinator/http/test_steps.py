@@ -94,7 +94,7 @@ def test_valid_plans_are_accepted(branches):
         ([step("p", "pivot"), step("q", "pivot", "")], "second_pivot", "p and q"),
         ([step("p", "pivot"), step("s")], "step_too_late", "can be refused, but it comes after the pivot step p"),
         ([step("r", "retry"), step("s")], "step_too_late", "after the retry step r"),
-        ([step("r", "retry"), step("w", "wait", for_s=1), step("s")], "step_too_late", "after r"),
+        ([step("r", "retry"), step("w", "wait", for_s=1), step("s")], "step_too_late", "after the retry step r"),
         ([step("r", "retry"), step("p", "pivot")], "step_too_late", "p is a pivot"),
         ([step("p", "pivot"), step("s", after="")], "beside_pivot", "s comes neither before the pivot p"),
         ([step("p", "pivot"), step("w", "wait", "", for_s=1)], "beside_pivot", "w comes neither"),

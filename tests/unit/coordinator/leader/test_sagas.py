@@ -711,7 +711,7 @@ async def test_sagas_need_their_level() -> None:
     async with running(configs(("n1", "n2", "n3"))[0], replicas.logs["n1"], ready=False) as node:
         replicas.lead("n1")
         await eventually(lambda: node.node.driver.leading)
-        with pytest.raises(NotBeforeUpgrade, match="the protocol saga"):
+        with pytest.raises(NotBeforeUpgrade, match="saga transactions"):
             await node.node.requests.submit(saga(plan("a")))
         replicas.understand["n2"] = RETRIED_ERRORS - 1
         with pytest.raises(NotBeforeUpgrade, match="sagas with retry_errors"):
