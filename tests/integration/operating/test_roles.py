@@ -446,7 +446,7 @@ async def test_the_doctor_reports_a_failed_reload(site: Site) -> None:
 
 async def test_the_doctor_says_when_its_role_hides_transactions(site: Site) -> None:
     assert (await examined(site, "ann")).unseen == []
-    for name, why in (("shop", "shop is limited to participants"), ("prometheus", "has the role monitor")):
+    for name, why in (("shop", "shop is limited to specific participants"), ("prometheus", "has the role monitor")):
         report = await examined(site, name)
         assert [why in each.why for each in report.unseen] == [True]
         assert report.restart is not None
