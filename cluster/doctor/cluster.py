@@ -132,8 +132,8 @@ async def look(caller: Caller) -> ClusterFacts:
         facts.participants = (await _get(caller, facts, "/v1/participants", PARTICIPANTS))["participants"]
         if (limited := _limited_client(facts)) is not None:
             raise _Silent(
-                f"{limited} is limited to participants, and sees only their transactions; use the token of a reader "
-                "or an operator"
+                f"{limited} is limited to specific participants, and sees only their transactions; "
+                "use the token of a reader or an operator"
             )
         unfinished: list[dict[str, Any]] = []
         for state in _UNFINISHED:
