@@ -170,7 +170,7 @@ async def test_a_follower_that_pauses_deposes_nobody(tmp_path: Path) -> None:
 async def test_a_node_whose_folder_is_deleted_ends_and_the_others_go_on(tmp_path: Path) -> None:
     """Its log would go on taking everything, and be found by nobody."""
     async with CompactingWorld(tmp_path, seed=34) as world:
-        world.expected_lines += ["the journal has failed", "this node must stop", "n[123] stops", "Traceback"]
+        world.expected_lines += ["the journal has failed", "this node must stop", "n[123] is exiting", "Traceback"]
         async with world.load():
             await world.told(20)
             struck = (await world.cluster.wait_for_leader()).node

@@ -190,7 +190,7 @@ async def test_editing_the_configuration_cannot_shrink_a_cluster(tmp_path: Path)
 
 async def test_an_old_disk_does_not_roll_back_the_cluster(tmp_path: Path) -> None:
     async with ShopWorld(tmp_path, seed=43) as world:
-        world.expected_lines += ["is an outdated directory of", "n[123] stops"]
+        world.expected_lines += ["is an outdated directory of", "n[123] is exiting"]
         cluster = world.cluster
         leader = await cluster.wait_for_leader()
         replaced, third = (node for node in cluster.nodes if node != leader.node)
