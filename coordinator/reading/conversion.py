@@ -405,7 +405,8 @@ def _by_pydantic(validate: Callable[[Any], Any], value: Any) -> Any:
         return validate(value)
     except pydantic.ValidationError as error:
         first = error.errors()[0]
-        raise Mismatch(f"is invalid: {first['msg']}", "".join(map(path_step, first["loc"]))) from error
+        advice = ". To accept parsed data, remove Json from its annotation" if first["type"] == "json_type" else ""
+        raise Mismatch(f"is invalid: {first['msg']}{advice}", "".join(map(path_step, first["loc"]))) from error
     except Exception as error:  # raised by a validator
         raise Mismatch(f"is invalid: {type(error).__name__}: {error}") from error
 

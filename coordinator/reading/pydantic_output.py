@@ -1,8 +1,9 @@
 """Helps Pydantic read back the JSON of its own models, in the cases where its output is not valid input."""
 
+import typing
 from typing import Any
 
-from .annotations import fields_in
+from .annotations import fields_in, is_pydantic
 
 
 def written_type(member: Any) -> Any:
@@ -47,3 +48,20 @@ def without_computed_fields(members: tuple[Any, ...], value: dict[str, Any]) -> 
         key for member in members for field in (fields_in(member) or {}).values() for key in (field.key, *field.aliases)
     }
     return {key: each for key, each in value.items() if key in stored or key not in computed}
+
+
+def parses_json(model: Any, name: str) -> bool:
+    """Whether a field of a model has been through Pydantic's `Json`, which parses text but writes the parsed value."""
+    kind = type(model)
+    if not is_pydantic(kind):
+        return False
+    fields = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
+    if name not in fields or name not in getattr(model, "model_fields_set", fields):
+        return False
+    return any(map(_mentions_json, (fields[name].annotation, *fields[name].metadata)))
+
+
+def _mentions_json(hint: Any) -> bool:
+    kind = hint if isinstance(hint, type) else type(hint)
+    is_json = (kind.__module__, kind.__name__) == ("pydantic.types", "Json")
+    return is_json or any(map(_mentions_json, typing.get_args(hint)))

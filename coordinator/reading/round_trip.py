@@ -18,6 +18,7 @@ from .annotations import bare_types, class_of, fields_in, fields_of, hint_of_par
 from .conversion import Converter
 from .json_text import json_of, json_value
 from .mismatch import Mismatch, path_step
+from .pydantic_output import parses_json
 from .references import MARK, may_refer
 from .table_models import is_table_model, unsaved_relationship
 
@@ -34,6 +35,7 @@ _CHANGED: Final = (
 )
 _NANOSECONDS: Final = 'would lose its nanoseconds, which a datetime cannot hold. Round it first, with .round("us")'
 _EXCLUDED: Final = "would be lost, because it has exclude=True. Remove that option, or send the value separately"
+_PARSED_TWICE: Final = "would be parsed again on arrival, because its type is Json. Annotate it with the parsed type"
 _RELATED: Final = "would be lost, because it is a relationship. Send the related objects in a separate argument"
 _UNCONVERTED: Final = "would arrive as a string, because a table model in a union is not converted. Use a plain model"
 
@@ -308,8 +310,11 @@ def _compare_objects(sent: Any, arrived: Any, path: str, root: Any) -> None:
     if is_table_model(kind):
         _compare_table_models(sent, arrived, path)
     for name in (*(fields_of(kind) or ()), *(getattr(sent, "__pydantic_extra__", None) or ())):
+        before, after = _field(sent, name), _field(arrived, name)
         try:
-            _compare(_field(sent, name), _field(arrived, name), path + path_step(name), root, validated=True)
+            if parses_json(sent, name) and _text(before) != _text(after):
+                raise Mismatch(_PARSED_TWICE, path + path_step(name))
+            _compare(before, after, path + path_step(name), root, validated=True)
         except Mismatch:
             if getattr(getattr(kind, "model_fields", {}).get(name), "exclude", False):
                 raise Mismatch(_EXCLUDED, path + path_step(name)) from None

@@ -53,6 +53,11 @@ class Statement(Generic[T]):
     total: Amount[T] | None = None
 
 
+class Webhook(BaseModel):
+    body: pydantic.Json[Any] = "{}"
+    parts: list[pydantic.Json] | None = None
+
+
 class Hidden(BaseModel):
     fee: int = Field(0, exclude=True)
     note: str | None = Field(None, exclude=True)
@@ -269,6 +274,8 @@ CHANGING = [
     (Price, Price(cents=5), r"\.cents of echo would arrive with a different value.*idempotent"),
     (list[Price], [Price(cents=5)], r"\[0\]\.cents of echo would arrive with a different value"),
     (dict[UUID, Taxed], {UUID(int=1): Taxed(500)}, r"\.0000.*\.cents of echo would arrive with a different value"),
+    (Webhook, Webhook(body='"12"'), r"\.body of echo would be parsed again"),
+    (Webhook, Webhook(parts=['"[1]"']), r"\.parts of echo would be parsed again"),
     (Hidden, Hidden(fee=5), r"\.fee of echo would be lost, because it has exclude=True"),
     (Hidden, Hidden(note="a"), r"\.note of echo would be lost"),
     (Card | Voucher, Voucher(amount=1), " of echo is a Voucher, but would arrive as a Card.*tag"),
@@ -319,6 +326,13 @@ def test_a_validator_converts_raw_input_once():
     assert arrived(InCents, 5) == arrived(Price, {"cents": 5}).cents == 500
     with pytest.raises(Refuse, match="bad_result: result of echo would arrive with a different value"):
         returned(500, done=InCents)
+
+
+def test_a_json_field_parses_raw_input_and_explains_why_it_rejects_parsed_data():
+    assert arrived(Webhook, {"body": "[1]"}) == Webhook(body="[1]")
+    assert arrived(Webhook, Webhook()) == Webhook()
+    with pytest.raises(ValueError, match="remove Json from its annotation"):
+        arrived(Webhook, Webhook(body="[1]"))
 
 
 def test_unset_fields_arrive_unset():
