@@ -257,11 +257,14 @@ class Caller:
         rejection = skipped = ""
         urls = list(self.urls)
         least_s = _LEAST_TRY_S
+        rejected_after_s: dict[str, float] = {}
         while urls:
             left_s = deadline_s - time.monotonic()
             if left_s <= (least_s if tries or refusals else 0.0):
                 break
             url = urls[tries % len(urls)]
+            if changes and not perhaps_done and left_s <= rejected_after_s.get(url, 0.0):
+                break  # this attempt would probably time out, which would turn a rejection into an unknown outcome
             try:
                 last = await self.once(method, url + path, body=body, headers=headers, within_s=min(try_s, left_s))
             except Unverified as error:
@@ -283,9 +286,10 @@ class Caller:
                     return _conclusive(last, perhaps_done=perhaps_done)
                 perhaps_done |= changes and may_have_been_done(last.status, last.code)
                 rejection = last.trouble
+                rejected_after_s[url] = _LEAST_TRY_S + left_s - (deadline_s - time.monotonic())
                 if last.code == "not_known_yet":
                     # Nodes wait before they send this. A shorter attempt would make a healthy node look unresponsive.
-                    least_s = _LEAST_TRY_S + left_s - (deadline_s - time.monotonic())
+                    least_s = rejected_after_s[url]
                 if last.status == 429:
                     refusals += 1
                     pause_s = jittered_s(_RNG, last.retry_after_s or 0.0, refusals)

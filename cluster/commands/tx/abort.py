@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from ...http_client import Caller
-from ...response_checks import transaction
+from ...response_checks import Refusal, transaction
 from ..nodes import with_nodes
 from ..options import show_examples
 from ..terminal import FAILED, OK, UNKNOWN, USAGE, complain
@@ -143,6 +143,8 @@ async def _abort(arguments: argparse.Namespace, caller: Caller) -> int:
     """Abort a single transaction."""
     (gid,) = arguments.gid
     answer = await caller.anywhere("POST", path_to(gid, "/abort"), within_s=PATIENCE_S)
+    if answer.status == 404 and not arguments.key:
+        raise Refusal(answer, f". If this is an idempotency key, use: outlast tx abort --key {shlex.quote(gid)}")
     txn = transaction(answer)
     print_as_asked(arguments, txn)
     if txn["decision"] == "abort":

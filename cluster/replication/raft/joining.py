@@ -324,7 +324,7 @@ class Membership:
                 # possible leader.
                 raise unlisted(self._journal.disk, self._node, voter_set, wanted.members)
             what = "is now a voter" if counts else f"is a learner; to promote it, run: outlast members add {self._node}"
-            _log.warning("%s: this node %s", self._node, what)
+            _log.log(logging.INFO if counts else logging.WARNING, "%s: this node %s", self._node, what)
             for peer in sorted(self._owner.reachable()):
                 self.greet(peer)
             self._owner.joined_cluster(founded=not self._journal.has_history)

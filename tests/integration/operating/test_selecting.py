@@ -133,6 +133,11 @@ def test_aborting_several_keys_names_those_that_a_client_may_retry(client, capsy
     assert "'order-17' may still commit" in warning
 
 
+def test_abort_suggests_the_key_option_for_an_unknown_gid(client, tx):
+    begin(client, "order 17")
+    assert "outlast tx abort --key 'order 17'" in tx("abort", "order 17", status=1)
+
+
 def test_a_key_whose_later_attempt_has_committed_cannot_be_aborted(client, tx):
     client.submit([Branch("desk", {"op": "conflict"})], key="order-17")
     assert client.submit([Branch("desk", {"op": "nothing"})], key="order-17/try-2").committed

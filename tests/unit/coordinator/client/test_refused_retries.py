@@ -91,7 +91,8 @@ async def test_overload_after_an_unknown_try_is_unknown_to_the_command():
             await caller.anywhere("POST", "/v1/transactions", body={}, within_s=60)
 
 
-async def test_command_starts_no_attempt_that_is_too_short_for_a_waiting_node(monkeypatch):
+@pytest.mark.parametrize("code", ["not_known_yet", "no_leader"])
+async def test_command_starts_no_attempt_that_is_too_short_for_a_waiting_node(monkeypatch, code):
     now_s = 0
 
     async def respond_after_four_seconds(*_arguments, within_s, **_options):
@@ -99,10 +100,27 @@ async def test_command_starts_no_attempt_that_is_too_short_for_a_waiting_node(mo
         now_s += min(4, within_s)
         if within_s < 4:
             raise Unreachable("timed out")
-        return ApiResponse(503, {"code": "not_known_yet"})
+        return ApiResponse(503, {"code": code})
 
     monkeypatch.setattr(http_client, "time", SimpleNamespace(monotonic=lambda: now_s))
     monkeypatch.setattr(Caller, "once", respond_after_four_seconds)
     async with scripted_nodes(each(NOT_DONE)) as nodes, Caller([nodes.servers[0].url]) as caller:
         answer = await caller.anywhere("POST", "/v1/transactions", body={}, within_s=10, try_s=10)
-    assert (answer.code, now_s) == ("not_known_yet", 8)
+    assert (answer.code, now_s) == (code, 8)
+
+
+async def test_command_tries_another_node_after_a_slow_rejection(monkeypatch):
+    now_s = 0
+
+    async def first_node_is_partitioned(_caller, _method, url, **_options):
+        nonlocal now_s
+        if url.startswith("http://n1"):
+            now_s += 4
+            return ApiResponse(503, {"code": "no_leader"})
+        return ApiResponse(200, {})
+
+    monkeypatch.setattr(http_client, "time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr(Caller, "once", first_node_is_partitioned)
+    async with Caller(["http://n1", "http://n2"]) as caller:
+        answer = await caller.anywhere("POST", "/v1/transactions", body={}, within_s=5)
+    assert answer.status == 200
