@@ -57,6 +57,10 @@ async def _succeeds(release: Callable[[], Awaitable[None]]) -> bool:
     return True
 
 
+def _is_cleanup() -> bool:
+    return running_cleanup() is not Cleanup.NONE or current_drop.get() is not None
+
+
 class RollbackGuard:
     """Checks the rollbacks of one block. name: the method that made the block."""
 
@@ -105,6 +109,31 @@ class RollbackGuard:
             is_certain = is_left_on_purpose() or (drop is not None and self._added_position >= drop.position)
             loss = _LOST_BY_GENERATOR.format(name=self._name)
             call.history.add(Writes(call.history.position, running_blocks(call), is_certain, loss))
+
+    def mark(self) -> int:
+        """Returns a position that separates the writes so far from all later ones."""
+        call = call_of(self._branch)
+        return 0 if call is None else call.history.mark()
+
+    def would_lose_writes(self, position: int) -> bool:
+        """Whether a rollback to `position` undoes writes or events. A generator's cleanup has its own checks."""
+        return not _is_cleanup() and any(each.is_certain for each in self._writes_since(position))
+
+    def may_have_changed_rows(self, since: int) -> bool:
+        """Whether there are writes other than events since a position."""
+        return any(not each.is_event for each in self._writes_since(since))
+
+    def _writes_since(self, position: int) -> list[Writes]:
+        call = call_of(self._branch)
+        return [] if call is None else call.history.writes_since(position)
+
+    def note_possible_loss(self, loss: str, *, before: int | None = None) -> None:
+        """Causes an alarm, unless a later rollback shows that the function did not want the work.
+
+        before: the position of a savepoint. Only a rollback to an earlier one then cancels the alarm.
+        """
+        if (call := call_of(self._branch)) is not None and not _is_cleanup():
+            call.history.add(Writes(call.history.position if before is None else before - 1, None, False, loss))
 
     def note_savepoint(self) -> int:
         """Records a savepoint that the block has just set, and returns its position."""

@@ -39,12 +39,14 @@ class Writes(NamedTuple):
     blocks: those around the code that made them, or None if that code may be acting for any block.
     is_certain: False if they may be no writes at all, or if their rollback may have been intended.
     loss: describes the rollback that has undone them, if the function may expect to keep them.
+    is_event: they only publish events.
     """
 
     position: int
     blocks: Blocks | None
     is_certain: bool
     loss: str | None = None
+    is_event: bool = False
 
 
 class WriteHistory:
@@ -91,8 +93,12 @@ class WriteHistory:
 
     def has_writes(self, since: int, before: float = math.inf) -> bool:
         """Whether there are writes between two positions."""
+        return any(each.position < before for each in self.writes_since(since))
+
+    def writes_since(self, position: int) -> list[Writes]:
+        """The writes since a position that have not been undone."""
         self.settle()
-        return any(since <= each.position < before and each.loss is None for each in self._writes)
+        return [each for each in self._writes if each.position >= position and each.loss is None]
 
     def roll_back(self, position: int) -> list[Writes]:
         """Removes and returns the writes since the savepoint at `position`."""

@@ -47,18 +47,18 @@ async def run_write(
         history.settle()
 
 
-def note_statement(branch: object, sql: object) -> None:
+def note_statement(branch: object, sql: object, *, is_event: bool = False) -> None:
     """Records that the running code is about to run `sql` on `branch`."""
     call = call_of(branch)
     if call is not None and call.history.position and (effect := effect_of(sql)) is not Effect.NONE:
-        note_write(branch, is_certain=effect is Effect.WRITE)
+        note_write(branch, is_certain=effect is Effect.WRITE, is_event=is_event)
 
 
-def note_write(branch: object, *, is_certain: bool = True) -> None:
+def note_write(branch: object, *, is_certain: bool = True, is_event: bool = False) -> None:
     """Records that the running code changes rows or publishes an event on `branch`, or may do so."""
     call = call_of(branch)
     if call is not None and call.history.position:
-        call.history.add(Writes(call.history.position, running_blocks(call), is_certain))
+        call.history.add(Writes(call.history.position, running_blocks(call), is_certain, is_event=is_event))
 
 
 def running_blocks(call: RunningCall) -> Blocks | None:

@@ -132,4 +132,4 @@ class Publishes:
         if self.ended:
             raise used_too_late(self)
         self.events.append(published(topic, key, data, after_s))
-        note_write(self)
+        note_write(self, is_event=True)

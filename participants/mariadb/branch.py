@@ -1,9 +1,9 @@
 """`MariaDbBranch`, through which an operation runs SQL, and the checks that reject unsafe statements."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
 
 from ..calls.running import used_too_late
 from ..calls.tracking import block, statement
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
     from ..calls.bridge import Bridge
     from ..sqlalchemy.operations import AsyncmyConnection
+
+_Session = TypeVar("_Session", bound="AsyncSession")
 
 Parameters = Sequence[Any] | Mapping[str, Any]
 
@@ -141,15 +143,21 @@ class MariaDbBranch(Publishes):
         self._ids.note(sql, inserts=word in ("INSERT", "REPLACE"), changed=changed, generated=last_id)
         return changed, rows
 
+    @overload
+    def session(self) -> "AbstractAsyncContextManager[AsyncSession]": ...
+    @overload
+    def session(self, factory: Callable[..., _Session]) -> AbstractAsyncContextManager[_Session]: ...
     @block
-    def session(self) -> "AbstractAsyncContextManager[AsyncSession]":
+    def session(self, factory: Any = None) -> AbstractAsyncContextManager[Any]:
         """Opens a SQLAlchemy session in this transaction.
 
         The block ends with a flush; an exception refuses the branch.
+
+        factory: your `async_sessionmaker`. The session gets its class, options and event listeners, but not its engine.
         """
         from ..sqlalchemy.operations import session_on
 
-        return session_on(self.session_connection())
+        return session_on(self.session_connection(), factory)
 
     def session_connection(self) -> "AsyncmyConnection":
         """Returns what one SQLAlchemy session uses in place of the driver's connection."""

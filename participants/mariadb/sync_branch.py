@@ -1,7 +1,8 @@
 """`SyncMariaDbBranch`, the branch that a plain function receives in its thread."""
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ..calls.sync_branch import SyncBranch
 
@@ -9,6 +10,8 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from .branch import MariaDbBranch, Parameters  # noqa: F401  # the base class names it
+
+_Session = TypeVar("_Session", bound="Session")
 
 
 class SyncMariaDbBranch(SyncBranch["MariaDbBranch"]):
@@ -36,8 +39,17 @@ class SyncMariaDbBranch(SyncBranch["MariaDbBranch"]):
         """Runs a query and returns its first row, or None if there are no rows."""
         return self._statement(self.async_branch.one, sql, parameters)
 
-    def session(self) -> "AbstractContextManager[Session]":
-        """Opens a SQLAlchemy session in this transaction. The block ends with a flush."""
+    @overload
+    def session(self) -> "AbstractContextManager[Session]": ...
+    @overload
+    def session(self, factory: Callable[..., _Session]) -> AbstractContextManager[_Session]: ...
+    def session(self, factory: Any = None) -> AbstractContextManager[Any]:
+        """Opens a SQLAlchemy session in this transaction. The block ends with a flush.
+
+        factory: your `sessionmaker`. The session gets its class, options and event listeners, but not its engine.
+        """
         from ..sqlalchemy.sync_sessions import session_through
 
-        return self._block("session", lambda: session_through(self._bridge, self.async_branch.session_connection()))
+        return self._block(
+            "session", lambda: session_through(self._bridge, self.async_branch.session_connection(), factory)
+        )

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from ..calls.rollbacks import RollbackGuard
 from ..calls.running import used_too_late
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
     from ..calls.bridge import Bridge
     from ..sqlalchemy.operations import AsyncpgConnection
+
+_Session = TypeVar("_Session", bound="AsyncSession")
 
 _CHANGES: Final = re.compile(r"\s*(?:insert|update|delete|merge)\b", re.IGNORECASE)
 _COMES_FIRST: Final = re.compile(
@@ -146,12 +148,19 @@ class PostgresBranch(Publishes):
         prepared = await self._usable(query)._prepare(query, name=name, use_cache=True)  # noqa: SLF001
         return watched(prepared, self._savepoints)
 
+    @overload
+    def session(self) -> "AbstractAsyncContextManager[AsyncSession]": ...
+    @overload
+    def session(self, factory: Callable[..., _Session]) -> AbstractAsyncContextManager[_Session]: ...
     @block
-    def session(self) -> "AbstractAsyncContextManager[AsyncSession]":
-        """Opens a SQLAlchemy session in this transaction. The block ends with a flush, or a rollback if it raises."""
+    def session(self, factory: Any = None) -> AbstractAsyncContextManager[Any]:
+        """Opens a SQLAlchemy session in this transaction. The block ends with a flush, or a rollback if it raises.
+
+        factory: your `async_sessionmaker`. The session gets its class, options and event listeners, but not its engine.
+        """
         from ..sqlalchemy.operations import session_on
 
-        return session_on(self.session_connection())
+        return session_on(self.session_connection(), factory)
 
     def session_connection(self) -> "AsyncpgConnection":
         """Returns what one SQLAlchemy session uses in place of the driver's connection."""

@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ..calls.bridge import Bridge
 from ..calls.sync_branch import SyncBranch
@@ -12,6 +12,8 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from .branch import PostgresBranch
+
+_Session = TypeVar("_Session", bound="Session")
 
 
 def collected(rows: Iterable[Any]) -> Sequence[Any]:
@@ -60,11 +62,20 @@ class SyncPostgresBranch(SyncBranch["PostgresBranch"]):
         """Sets a savepoint. If the block raises, its statements and events are rolled back; the branch continues."""
         return self._block("transaction", lambda: _Savepoint(self))
 
-    def session(self) -> "AbstractContextManager[Session]":
-        """Opens a SQLAlchemy session in this transaction. The block ends with a flush, or a rollback if it raises."""
+    @overload
+    def session(self) -> "AbstractContextManager[Session]": ...
+    @overload
+    def session(self, factory: Callable[..., _Session]) -> AbstractContextManager[_Session]: ...
+    def session(self, factory: Any = None) -> AbstractContextManager[Any]:
+        """Opens a SQLAlchemy session in this transaction. The block ends with a flush, or a rollback if it raises.
+
+        factory: your `sessionmaker`. The session gets its class, options and event listeners, but not its engine.
+        """
         from ..sqlalchemy.sync_sessions import session_through
 
-        return self._block("session", lambda: session_through(self._bridge, self.async_branch.session_connection()))
+        return self._block(
+            "session", lambda: session_through(self._bridge, self.async_branch.session_connection(), factory)
+        )
 
 
 class _Savepoint(AbstractContextManager[None]):

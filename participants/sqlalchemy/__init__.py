@@ -9,6 +9,8 @@ operations      provides `branch.session()`, a session in the transaction of an 
 sync_sessions   provides that session to plain functions
 on_sqlite       provides it on SQLite
 session_block   maps the transactions of that session to savepoints of the branch
+factories       gives that session the class, options and listeners of the application's sessionmaker
+second_sessions warns of another session on that session's connection
 readded         notices an object that is added to that session again although its INSERT was undone
 json_values     decodes JSON in the results of that session on PostgreSQL
 mysql_dialects  chooses the dialect of that session on MariaDB and MySQL

@@ -20,13 +20,13 @@ _lent: ContextVar["_Connection"] = ContextVar("lent")
 
 
 @contextmanager
-def session_on_sqlite(branch: object, connection: Any, savepoints: Any) -> Iterator[Session]:
+def session_on_sqlite(branch: object, connection: Any, savepoints: Any, factory: Any) -> Iterator[Session]:
     """A session on the DB-API connection of a `SqliteBranch`, which has these savepoints."""
     block = SessionBlock(branch, _Savepoints(savepoints))
     block.wait = run_now
     token = _lent.set(_Connection(connection, block))
     try:
-        with _engine().connect() as bind, session_in(block, bind, lambda _error: None) as session:
+        with _engine().connect() as bind, session_in(block, bind, factory, lambda _error: None) as session:
             yield session
     finally:
         _lent.reset(token)

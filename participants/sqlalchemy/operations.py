@@ -21,6 +21,7 @@ from ..calls.rollbacks import RollbackGuard
 from ..calls.write_recognition import Effect, effect_of, effect_with_result
 from ..operations import Refuse
 from ..postgres.fractions import check_fractions
+from .factories import make_async_session
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
 from .mysql_dialects import DIALECTS, dialect_name, keep_limit
 from .session_block import NESTED, BranchSession, Savepoints, SessionBlock
@@ -68,15 +69,16 @@ def connect(connection: "AsyncpgConnection | AsyncmyConnection") -> AsyncConnect
 
 
 @asynccontextmanager
-async def session_on(connection: "AsyncpgConnection | AsyncmyConnection") -> AsyncIterator[AsyncSession]:
+async def session_on(connection: "AsyncpgConnection | AsyncmyConnection", factory: Any) -> AsyncIterator[AsyncSession]:
     """A session on a branch's connection. It is flushed at the end of the block."""
     block = connection.block
     async with connect(connection) as bind:
-        session = AsyncSession(bind, expire_on_commit=False, sync_session_class=BranchSession, block=block)
+        session = make_async_session(factory, bind, block)
         await block.begin()
         try:
             yield session
             block.leave()
+            session.sync_session.expire_on_commit = False  # the objects stay readable after the block
             await session.commit()
         except BaseException as error:
             block.leave()

@@ -21,6 +21,15 @@ from .readded import ReaddedObjects
 NESTED: Final = re.compile(r"((?:RELEASE |ROLLBACK TO )?SAVEPOINT) (sa_savepoint_\d+)")
 """The statements that SQLAlchemy sends for `begin_nested()`."""
 
+_LOST_BY_CLOSE: Final = (
+    "closed a session that had uncommitted changes, which discarded them: leave the closing to branch.session(), or"
+    " call commit() or rollback() first"
+)
+_LOST_AFTER_COMMIT: Final = (
+    "rolled back a branch.session() block after a second session had committed on the block's connection, which also"
+    " undid that commit: pass your sessionmaker to branch.session() instead of binding a second session"
+)
+
 
 class Savepoints(Protocol):
     """The savepoints of a branch. They cover its events as well as its rows."""
@@ -88,6 +97,12 @@ class SessionBlock:
         """The operation has called `session.commit()` without `await` since the last commit."""
         self.commit_lost = False
         """A rollback has undone work that such a commit was meant to keep."""
+        self.second_session_committed = False
+        """Since the last commit, another session on the block's connection has called `commit()`, to no effect."""
+        self.is_session_closing = False
+        """The operation's own `session.close()` is running."""
+        self.keeps_work_before: int | None = None
+        """The position of the first statement in the session's transaction, or None if `close()` keeps nothing."""
         self.wait: Callable[[Coroutine[Any, Any, Any]], Any] = await_only
         """Runs one of these coroutines for the session, whose code is synchronous."""
         self.is_closed = False
@@ -119,29 +134,62 @@ class SessionBlock:
         if self._start is not None:
             self._forget_inner()
             await self._savepoints.release(self._start)
-            self.settled, self.commit_skipped = True, False
+            self.settled, self.commit_skipped, self.second_session_committed = True, False, False
             await self.begin()
 
     async def rollback(self) -> None:
         """Undoes the session's transaction."""
+        savepoint = self._explicit or self._start
+        closes_with_writes = self.is_session_closing and savepoint and self.guard.would_lose_writes(savepoint[1])
+        if closes_with_writes and await self._has_only_read():
+            self.settled = True
+            return
+        await self._roll_back()
+        if closes_with_writes:
+            self.guard.note_possible_loss(_LOST_BY_CLOSE)
+
+    async def _has_only_read(self) -> bool:
+        """Whether `close()` needs no rollback.
+
+        Even reading an expired attribute begins a transaction. That must not decide whether an event survives.
+        """
+        since = self.keeps_work_before
+        if since is None or self._explicit is not None or self.guard.may_have_changed_rows(since):
+            return False
+        try:
+            await self._savepoints.release(await self._savepoints.create())
+        except Exception:  # noqa: BLE001  # a statement has failed, so only a rollback lets the transaction continue
+            return False
+        return True
+
+    async def _roll_back(self) -> None:
         explicit, self._explicit = self._explicit, None
         if explicit is None:
             await self.undo()
         else:
-            self._forget_inner()
-            self.settled = True
-            self.commit_lost |= self.commit_skipped
-            await self._savepoints.roll_back(explicit)
+            await self._return_to(explicit)
 
     async def undo(self) -> None:
         """Undoes all work since the block began, or since its last commit."""
         start, self._start = self._start, None
         if start is not None:
-            self._forget_inner()
-            self.settled = True
-            self.commit_lost |= self.commit_skipped
-            await self._savepoints.roll_back(start)
+            await self._return_to(start)
             await self.begin()
+
+    async def _return_to(self, savepoint: tuple[Any, int]) -> None:
+        _, position = savepoint
+        self._forget_inner()
+        self.settled = True
+        self.commit_lost |= self.commit_skipped
+        undoes_commit = self.second_session_committed and self.guard.would_lose_writes(position)
+        self.second_session_committed = False
+        await self._savepoints.roll_back(savepoint)
+        if undoes_commit:
+            self.guard.note_possible_loss(_LOST_AFTER_COMMIT, before=position)
+
+    async def note_closed_with_changes(self) -> None:
+        """Records that `session.close()` has discarded changes that were not flushed."""
+        self.guard.note_possible_loss(_LOST_BY_CLOSE)
 
     async def note_discarded_changes(self) -> None:
         """A coroutine, because the guard must see the caller's exception, and a greenlet does not."""
@@ -196,13 +244,25 @@ class BranchSession(Session):
         super().rollback()
 
     def close(self) -> None:
-        """Closes the session as usual."""
+        """Closes the session, and reports the work that this discards."""
         self.note_discarded_changes()
-        super().close()
+        block = self.block
+        block.is_session_closing = not block.ending
+        if discards_changes := block.is_session_closing and self._has_unflushed_changes():
+            block.keeps_work_before = None
+        try:
+            super().close()
+        finally:
+            block.is_session_closing = False
+        if discards_changes:
+            block.wait(block.note_closed_with_changes())
+
+    def _has_unflushed_changes(self) -> bool:
+        return bool(self.new or self.deleted or any(map(self.is_modified, self.dirty)))
 
     def note_discarded_changes(self) -> None:
         """Call this before pending changes are discarded."""
-        if not self.block.is_closed and (self.new or self.deleted or any(map(self.is_modified, self.dirty))):
+        if not self.block.is_closed and self._has_unflushed_changes():
             self.block.wait(self.block.note_discarded_changes())
 
     def abandon(self) -> None:
@@ -231,6 +291,12 @@ class BranchSession(Session):
         self.block.settled = False
         self._inserted.clear()
         self._changed_attributes.clear()
+
+
+@event.listens_for(BranchSession, "after_begin", insert=True)
+def _after_begin(session: BranchSession, transaction: SessionTransaction, _connection: Any) -> None:
+    if transaction.parent is None:
+        session.block.keeps_work_before = session.block.guard.mark()
 
 
 @event.listens_for(BranchSession, "after_flush")

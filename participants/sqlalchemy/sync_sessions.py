@@ -17,7 +17,8 @@ from sqlalchemy.util import greenlet_spawn
 from outlast.coordinator.client.coroutines import run_now
 
 from ..calls.bridge import Bridge
-from .session_block import BranchSession, SessionBlock
+from .factories import make_session
+from .session_block import SessionBlock
 
 if TYPE_CHECKING:
     from .operations import AsyncmyConnection, AsyncpgConnection
@@ -29,7 +30,9 @@ _PSYCOPG_COPIES: Final = frozenset({"copy", "copy_expert", "copy_from", "copy_to
 
 
 @contextmanager
-def session_through(bridge: Bridge, connection: "AsyncpgConnection | AsyncmyConnection") -> Iterator[Session]:
+def session_through(
+    bridge: Bridge, connection: "AsyncpgConnection | AsyncmyConnection", factory: Any
+) -> Iterator[Session]:
     """A session on the connection of an async branch."""
     from .operations import AsyncpgConnection, connect  # needs greenlet, which SQLite does not
 
@@ -43,7 +46,7 @@ def session_through(bridge: Bridge, connection: "AsyncpgConnection | AsyncmyConn
     pooled.dbapi_connection = _Bridged(adapted, bridge, block)
     block.wait = partial(_wait, bridge)
     try:
-        with session_in(block, bind, connection.failed) as session:
+        with session_in(block, bind, factory, connection.failed) as session:
             yield session
     finally:
         block.close()
@@ -51,9 +54,11 @@ def session_through(bridge: Bridge, connection: "AsyncpgConnection | AsyncmyConn
 
 
 @contextmanager
-def session_in(block: SessionBlock, bind: Connection, failed: Callable[[BaseException], None]) -> Iterator[Session]:
+def session_in(
+    block: SessionBlock, bind: Connection, factory: Any, failed: Callable[[BaseException], None]
+) -> Iterator[Session]:
     """A session whose transactions are the savepoints of `block`. failed: is told of an exception that ends it."""
-    session = BranchSession(bind, block=block)
+    session = make_session(factory, bind, block)
     block.wait(block.begin())
     try:
         yield session

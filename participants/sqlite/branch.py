@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
 import apsw
 
@@ -28,6 +28,8 @@ from .watchdog import Watchdog
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
+
+_Session = TypeVar("_Session", bound="Session")
 
 _log = logging.getLogger(__name__)
 
@@ -155,7 +157,7 @@ class SqliteBranch:
             cursor.watch_rows()
         parameters = adapt_numpy_values(self, parameters)
         if self._savepoints is not None:
-            note_statement(self, sql)
+            note_statement(self, sql, is_event=sql is PUBLISH)
         self.statement = sql, parameters
         try:
             apsw.Cursor.execute(cursor, sql, parameters, prepare_flags=OPERATION_FLAGS)
@@ -220,12 +222,19 @@ class SqliteBranch:
         with self.mutex:
             self.savepoints.release(name)
 
-    def session(self) -> "AbstractContextManager[Session]":
-        """Opens a SQLAlchemy session in this transaction. The block ends with a flush, or a rollback if it raises."""
+    @overload
+    def session(self) -> "AbstractContextManager[Session]": ...
+    @overload
+    def session(self, factory: Callable[..., _Session]) -> AbstractContextManager[_Session]: ...
+    def session(self, factory: Any = None) -> AbstractContextManager[Any]:
+        """Opens a SQLAlchemy session in this transaction. The block ends with a flush, or a rollback if it raises.
+
+        factory: your `sessionmaker`. The session gets its class, options and event listeners, but not its engine.
+        """
         from ..sqlalchemy.on_sqlite import session_on_sqlite
         from .dbapi import Connection
 
-        return tracked(self, "branch.session", session_on_sqlite(self, Connection(self), self.savepoints))
+        return tracked(self, "branch.session", session_on_sqlite(self, Connection(self), self.savepoints, factory))
 
     @property
     def savepoints(self) -> Savepoints:

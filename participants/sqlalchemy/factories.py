@@ -1,0 +1,74 @@
+"""Builds the session of `branch.session(factory)`, with the class, options and listeners of the given factory."""
+
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import Connection
+from sqlalchemy.orm import Session
+
+from .second_sessions import watch_for_second_sessions
+from .session_block import BranchSession, SessionBlock
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
+
+
+def make_session(factory: Any, bind: Connection, block: SessionBlock) -> BranchSession:
+    """The session of a plain function. Raises `TypeError` or `ValueError` for an unsuitable factory."""
+    watch_for_second_sessions(bind, block)
+    if factory is None:
+        return BranchSession(bind, block=block)
+    kind, options = _class_and_options(factory, Session, "a sessionmaker or a Session class in a plain function")
+    return _branch_class(kind)(bind=bind, block=block, **_options_for(bind, options))
+
+
+def make_async_session(factory: Any, bind: "AsyncConnection", block: SessionBlock) -> "AsyncSession":
+    """The session of an async function. Raises `TypeError` or `ValueError` for an unsuitable factory."""
+    from sqlalchemy.ext.asyncio import AsyncSession  # needs greenlet, which SQLite does not
+
+    assert bind.sync_connection is not None, "it has been started"
+    watch_for_second_sessions(bind.sync_connection, block)
+    if factory is None:
+        return AsyncSession(bind, expire_on_commit=False, sync_session_class=BranchSession, block=block)
+    wanted = "an async_sessionmaker or an AsyncSession class in an async function"
+    kind, options = _class_and_options(factory, AsyncSession, wanted)
+    # Applications attach listeners to an async session by making a sessionmaker its `sync_session_class`.
+    inner = options.pop("sync_session_class", None) or kind.sync_session_class
+    inner_kind, inner_options = _class_and_options(inner, Session, "a Session class as the sync_session_class")
+    options = _options_for(bind.sync_connection, inner_options | options)
+    session: AsyncSession = kind(bind=bind, sync_session_class=_branch_class(inner_kind), block=block, **options)
+    return session
+
+
+def _class_and_options(factory: Any, base: type, wanted: str) -> tuple[Any, dict[str, Any]]:
+    kind = getattr(factory, "class_", factory)
+    if not (isinstance(kind, type) and issubclass(kind, base)):
+        given = factory.__name__ if isinstance(factory, type) else f"this {type(factory).__name__} object"
+        raise TypeError(f"branch.session() needs {wanted}, and cannot use {given}")
+    return kind, {} if kind is factory else dict(factory.kw)
+
+
+def _options_for(bind: Connection, options: dict[str, Any]) -> dict[str, Any]:
+    """The factory's options without its engine. Gives `bind` the engine's schema names, which select the tables."""
+    if options.pop("binds", None):
+        raise _routes_statements("has the binds option")
+    engine = options.pop("bind", None)
+    if engine is not None and (schemas := engine.get_execution_options().get("schema_translate_map")):
+        bind.execution_options(schema_translate_map=schemas)
+    # The participant prepares the transaction, and the block commits even if the application has begun nothing.
+    return options | {"twophase": False, "autobegin": True}
+
+
+@lru_cache(maxsize=128)
+def _branch_class(kind: type[Session]) -> type[BranchSession]:
+    """A subclass inherits the event listeners of both its bases, including those that are added later."""
+    if kind.get_bind is not Session.get_bind:
+        raise _routes_statements("overrides get_bind()")
+    return type(kind.__name__, (BranchSession, kind), {})
+
+
+def _routes_statements(how: str) -> ValueError:
+    return ValueError(
+        f"branch.session() cannot use a session that {how}, because its statements could run outside the branch. "
+        "Pass a sessionmaker for the participant's database only"
+    )

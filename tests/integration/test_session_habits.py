@@ -1,0 +1,229 @@
+"""An application's own sessionmaker, and its habit of closing sessions, lose no work in `branch.session()`."""
+
+from contextlib import closing, suppress
+from functools import partial
+
+import pytest
+from sqlalchemy import create_engine, event, text
+from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
+
+from outlast import Refuse
+from outlast.participants.calls import running
+from tests.support.accounts import Account
+from tests.support.mariadb_bench import bench as mariadb_bench
+from tests.support.postgres_bench import bench as postgres_bench
+from tests.support.roles import PAY, run_as
+from tests.support.sqlite_bench import bench as sqlite_bench
+
+pytest_plugins = ["tests.support.postgres", "tests.support.mariadb_fixtures"]
+
+__all__ = ["mariadb_bench", "postgres_bench", "sqlite_bench"]
+
+
+@pytest.fixture
+def bench(request, monkeypatch):
+    monkeypatch.setattr(running, "_alarmed_s", {})
+    return request.getfixturevalue(f"{request.param}_bench")
+
+
+def on(*databases):
+    return pytest.mark.parametrize("bench", databases, indirect=True)
+
+
+async def committed(bench, function):
+    """Runs `function`, which must commit. Returns the numbers of payments and events in the database."""
+    assert await run_as(bench, "operation", function) is None
+    return 100 - await bench.balance("ann"), len(await bench.sql("SELECT data FROM outlast_outbox"))
+
+
+def pay(session):
+    ann = session.get(Account, "ann")
+    ann.balance -= 1
+    return ann
+
+
+class Bank(Session):
+    pay = pay
+
+
+# ------------------------------------------------------------------------------------------------- factories
+
+
+@on("sqlite", "postgres", "mariadb")
+async def test_the_session_has_the_class_options_and_listeners_of_its_factory(bench):
+    seen = []
+    maker = sessionmaker(create_engine("sqlite://"), class_=Bank, autoflush=False, info={"tenant": 7})
+
+    def work(branch):
+        with branch.session(maker) as session:
+            session.pay()
+            session.commit()
+
+    def refuse(branch):
+        work(branch)
+        raise Refuse("no")
+
+    assert await run_as(bench, "operation", refuse) == "no"
+    event.listen(maker, "after_flush", lambda session, _: seen.append((session.autoflush, session.info)))
+    assert await committed(bench, work) == (1, 0)
+    assert seen == [(False, {"tenant": 7})]
+
+
+@on("postgres")
+@pytest.mark.parametrize("make", [async_sessionmaker, partial(sessionmaker, class_=AsyncSession)])
+async def test_an_async_factory_keeps_its_listeners_and_its_objects_stay_readable(bench, make):
+    inner, seen = sessionmaker(), []
+    event.listen(inner, "after_flush", lambda *_: seen.append("flush"))
+
+    async def work(branch):
+        async with branch.session(make(sync_session_class=inner)) as session:
+            ann = await session.run_sync(pay)
+        seen.append(ann.balance)
+
+    assert await committed(bench, work) == (1, 0)
+    assert seen == ["flush", 99]
+
+
+def commits_rolls_back_and_fails(open_session):
+    with suppress(IntegrityError), open_session() as session:
+        for end in (session.commit, session.rollback, session.commit):
+            session.execute(text(PAY))
+            end()
+        session.execute(text(PAY))
+        session.add(Account(name="ann", balance=1))
+        session.commit()
+
+
+@on("sqlite", "postgres")
+async def test_commits_and_rollbacks_have_the_same_result_as_without_outlast(bench):
+    engine = create_engine("sqlite://")
+    Account.__table__.create(engine)
+    maker = sessionmaker(engine)
+    with maker.begin() as session:
+        session.add(Account(name="ann", balance=100))
+    commits_rolls_back_and_fails(maker)
+    with maker() as session:
+        assert session.get(Account, "ann").balance == 98
+    engine.dispose()
+    assert await committed(bench, lambda branch: commits_rolls_back_and_fails(partial(branch.session, maker))) == (2, 0)
+
+
+@on("postgres")
+async def test_the_engines_schema_names_apply(bench):
+    await bench.sql("CREATE SCHEMA tenant")
+    await bench.sql("CREATE TABLE tenant.account AS SELECT * FROM account")
+    engine = create_engine("sqlite://").execution_options(schema_translate_map={None: "tenant"})
+
+    def work(branch):
+        with branch.session(sessionmaker(engine)) as session:
+            pay(session)
+
+    assert await committed(bench, work) == (0, 0)
+    ((balance,),) = await bench.sql("SELECT balance FROM tenant.account WHERE name = 'ann'")
+    assert balance == 99
+
+
+class Routing(Session):
+    def get_bind(self, *_arguments, **_options):
+        return create_engine("sqlite://")
+
+
+@on("sqlite")
+@pytest.mark.parametrize(
+    ("factory", "message"),
+    [
+        (Session(), "cannot use this Session object"),
+        (async_sessionmaker(), "needs a sessionmaker or a Session class in a plain function"),
+        (Routing, "overrides get_bind()"),
+        (sessionmaker(binds={Account: create_engine("sqlite://")}), "has the binds option"),
+    ],
+)
+async def test_an_unsuitable_factory_fails_the_operation(bench, caplog, factory, message):
+    def work(branch):
+        with branch.session(factory) as session:
+            pay(session)
+
+    assert await run_as(bench, "operation", work) == "operation_failed"
+    assert message in caplog.text
+
+
+@on("sqlite", "postgres")
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_second_session_causes_a_warning_and_its_lost_commit_an_alarm(bench, caplog, fails):
+    def work(branch):
+        with suppress(KeyError), branch.session() as outer, sessionmaker(outer.connection())() as session:
+            pay(session)
+            session.commit()
+            if fails:
+                raise KeyError
+
+    assert await committed(bench, work) == (0 if fails else 1, 0)
+    assert "a second session is using the connection" in caplog.text
+    assert ("may have lost work" in caplog.text) == fails
+
+
+# ------------------------------------------------------------------------------------------------- closing
+
+
+@on("sqlite", "postgres", "mariadb")
+async def test_closing_after_a_read_keeps_events_and_earlier_statements(bench, caplog):
+    def work(branch):
+        with branch.session() as session, closing(session):
+            ann = pay(session)
+            session.commit()
+            branch.execute(PAY)
+            branch.publish("paid", ann.name, {})
+
+    assert await committed(bench, work) == (2, 1)
+    assert "ALARM" not in caplog.text
+
+
+@on("postgres", "mariadb")
+async def test_closing_an_async_session_after_a_refresh_keeps_events(bench):
+    async def work(branch):
+        async with branch.session() as session, session:
+            ann = await session.run_sync(pay)
+            await session.commit()
+            await session.refresh(ann)
+            branch.publish("paid", ann.name, {})
+
+    assert await committed(bench, work) == (1, 1)
+
+
+@on("sqlite", "postgres")
+@pytest.mark.parametrize("write", [pay, lambda session: session.execute(text(PAY))], ids=["unflushed", "executed"])
+async def test_closing_with_uncommitted_changes_raises_an_alarm(bench, caplog, write):
+    def work(branch):
+        with branch.session() as session, closing(session):
+            write(session)
+            branch.publish("paid", "ann", {})
+
+    assert await committed(bench, work) == (0, 0)
+    assert "may have lost work, because it closed a session" in caplog.text
+
+
+@on("sqlite", "postgres")
+@pytest.mark.parametrize("statement", ["SELECT 1", PAY])
+async def test_an_exception_that_closes_the_session_undoes_the_block_without_an_alarm(bench, caplog, statement):
+    def work(branch):
+        with suppress(KeyError), branch.session() as session, closing(session):
+            session.execute(text(statement))
+            branch.publish("paid", "ann", {})
+            raise KeyError
+
+    assert await committed(bench, work) == (0, 0)
+    assert "ALARM" not in caplog.text
+
+
+@on("postgres")
+async def test_closing_recovers_from_a_failed_read(bench, caplog):
+    def work(branch):
+        with branch.session() as session, closing(session), suppress(DBAPIError):
+            branch.publish("paid", "ann", {})
+            session.execute(text("SELECT 1 / 0"))
+        branch.execute(PAY)
+
+    assert await committed(bench, work) == (1, 0)
+    assert "may have lost work" in caplog.text
