@@ -38,7 +38,8 @@ def table_missing(text: str) -> Unavailable:
 
 
 def report_created(tables: Iterable[str], existing: Collection[str]) -> None:
-    """Logs each of `tables` that was missing. `existing` has the names in the database before they were created."""
+    """Logs which of `tables` were missing. `existing` has the names in the database before they were created."""
+    created = []
     for table in tables:
         if table in existing:
             continue
@@ -48,9 +49,12 @@ def report_created(tables: Iterable[str], existing: Collection[str]) -> None:
                 " drop it? See `outlast help TROUBLESHOOTING`",
                 table,
             )
-        elif any(not name.startswith(("outlast_", "sqlite_")) for name in existing):
-            _log.info(
-                "created table %s, which is expected on the first start or after an upgrade. Otherwise, the table was"
-                " dropped and its records are lost",
-                table,
-            )
+        else:
+            created.append(table)
+    if created and any(not name.startswith(("outlast_", "sqlite_")) for name in existing):
+        _log.info(
+            "created %s %s, which is expected on the first start or after an upgrade. At any other time, a missing"
+            " table was dropped and its records are lost",
+            "table" if len(created) == 1 else "tables",
+            ", ".join(created),
+        )

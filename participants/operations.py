@@ -490,10 +490,13 @@ def result_of(value: object, most: int | None = None) -> bytes | None:
         )
     if isinstance(value, Refuse):
         raise Refuse(f"result_not_json: the function returned Refuse({value.reason!r}) instead of raising it")
+    if value is Started:
+        raise Refuse("result_not_json: the function returned the class Started; write Started(), with parentheses")
     try:
         text = json_of(value)
     except (TypeError, ValueError) as error:
-        raise Refuse(f"result_not_json: {error}") from error
+        advice = "; return plain data, such as a dict of the fields you need" if isinstance(error, TypeError) else ""
+        raise Refuse(f"result_not_json: {error}{advice}") from error
     if most is not None and len(text) > most:
         raise Refuse(f"result_too_large: {len(text)} bytes, but the limit is {most}")
     if nested_too_deeply(text):

@@ -83,6 +83,12 @@ async def _look(caller: Caller, name: str, url: str, cluster: str | None) -> Par
         facts.trouble, facts.silent = str(error), not isinstance(error, Unverified)
         return facts
     body = answer.body
+    if answer.status == 404:
+        facts.trouble = (
+            f"GET {url}/branches returned HTTP 404. Check the registered URL: if the participant is mounted in a web "
+            "application, the URL must include the mount path, such as /outlast"
+        )
+        return facts
     if answer.status != 200:
         advice = "; give the doctor the participant's current token with --participant-token-file"
         facts.trouble, facts.cause = answer.trouble + (advice if answer.status == 401 else ""), cause_in(body)

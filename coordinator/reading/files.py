@@ -60,8 +60,9 @@ def refuse_readable_by_all(path: Path) -> None:
         raise IsADirectoryError(errno.EISDIR, "it is a directory; specify a file inside it", str(path))
     if mode & 0o007:
         raise Unusable(
-            f"every user of this machine can read {path}; run `chmod o= {quote(str(path))}`, or, where Kubernetes "
-            "mounts it, set `defaultMode: 0440` (Docker: `mode: 0440`)"
+            f"refusing to use {path}, because every user of this machine can access it; "
+            f"run `chmod o= {quote(str(path))}`, or, where Kubernetes mounts it, set `defaultMode: 0440` "
+            "(Docker: `mode: 0440`)"
         )
 
 

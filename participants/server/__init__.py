@@ -15,6 +15,7 @@ problems        error responses
 intake          collects messages into batches for the resource manager
 outcomes        lets callers wait for the answers to their messages
 late_failures   keeps a failure that no caller has received, for the next retry
+retry_log       logs failed work that will be retried, with a rate limit
 resolver        asks the coordinators for the outcome of in-doubt branches
 discovery       discovers the current nodes of each cluster
 node_requests   the shared parts of requests to nodes

@@ -63,6 +63,7 @@ from ..rules.step import UNDONE_REASON
 from ..settings import ServerSettings
 from .late_failures import LateFailures
 from .outcomes import Outcome
+from .retry_log import RetryLog
 
 _log = logging.getLogger(__name__)
 
@@ -145,6 +146,7 @@ class Intake:
         """The queue for each message type. Work in `_new` is dropped after its deadline, or when it is cancelled."""
         self._failing: dict[BranchId, _Failing] = {}
         self._late = LateFailures()
+        self._retry_log = RetryLog()
         self._workers: set[asyncio.Task[None]] = set()
         self._batches = self._at_work = 0
         """The number of running batches, and of those that contain more than decisions."""
@@ -340,7 +342,9 @@ class Intake:
                     self._decided(outcome.key, answer)
                 elif type(answer) is Pending and _is_late_failure(outcome, answer):
                     self._late.keep(outcome.envelope, answer, self._loop.time())
-                if type(answer) is Contradicted:
+                if type(answer) is Pending:
+                    self._retry_log.report(outcome.envelope.message, answer, self._loop.time())
+                elif type(answer) is Contradicted:
                     _log_missing_record(outcome.envelope.message, answer)
                 outcome.tell(answer)
         except Unavailable as error:

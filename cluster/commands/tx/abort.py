@@ -13,7 +13,18 @@ from ..options import show_examples
 from ..terminal import FAILED, OK, UNKNOWN, USAGE, complain
 from .bulk import EACH_WITHIN_S, FAILURES, apply_to_all, objection, some
 from .listing import add_filters, attempts_with_key, filters_of, mention_latest_attempt, pages, require_registered
-from .output import PATIENCE_S, a_gid, a_key, is_saga, key_of, not_yet, path_to, pending_approval, print_as_asked
+from .output import (
+    PATIENCE_S,
+    a_gid,
+    a_key,
+    event_keys_of,
+    is_saga,
+    key_of,
+    not_yet,
+    path_to,
+    pending_approval,
+    print_as_asked,
+)
 
 _ENDS: Final = {
     "cancelled": ("cancelled", OK),
@@ -153,7 +164,7 @@ async def _abort(arguments: argparse.Namespace, caller: Caller) -> int:
         _warn_of_retry(arguments, txn)
         return OK
     if txn["decision"] == "commit":
-        return complain(f"{txn['gid']} cannot be aborted: its commit was decided already", FAILED)
+        return complain(f"{txn['gid']} cannot be aborted: its commit was decided already{_event_advice(txn)}", FAILED)
     if pivot := pending_approval(txn):
         return complain(
             f"{txn['gid']} is not cancelled: its pivot is waiting for an answer, and an approval still commits the "
@@ -168,6 +179,15 @@ async def _abort(arguments: argparse.Namespace, caller: Caller) -> int:
             UNKNOWN,
         )
     return not_yet(txn)
+
+
+def _event_advice(txn: dict[str, Any]) -> str:
+    """Point to `tx give-up` if the transaction delivers an event that its subscriber has not handled yet."""
+    keys = event_keys_of(txn)
+    if not keys or (handler := txn["branches"][0])["state"] not in ("waiting", "running", "started"):
+        return ""
+    filters = [f"--participant={handler['participant']}", f"--topic={handler['branch']}", f"--key={keys[0]}"]
+    return f". It delivers an event. To stop retrying a stuck event, use: outlast tx give-up {shlex.join(filters)}"
 
 
 def _warn_of_retry(arguments: argparse.Namespace, txn: Mapping[str, Any]) -> None:

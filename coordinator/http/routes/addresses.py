@@ -34,6 +34,8 @@ _ADDRESS: Final = "/v1/transactions/{gid}/branches/{branch}/address"
 
 _LINK_ERRORS: Final = {
     "malformed": 'the body must be a JSON object, such as {} or {"refused": "REASON"}',
+    "unknown_field": 'the body has an unknown field; nothing was done. Send {} or {"result": VALUE} to approve the '
+    'step, or {"refused": "REASON"} to refuse it',
     "misplaced_field": 'send the refusal in the body, as {"refused": "REASON"}, not in the query string',
     "invalid_note": 'refused must be a short text that gives the reason, as in {"refused": "REASON"}',
     "not_open": "this step is not waiting for an answer",
@@ -80,7 +82,8 @@ class SignedLinks(RouteGroup):
             return txn
         steps = [each["branch"] for each in txn["branches"] if each["state"] in _OPEN and each["kind"] != "wait"]
         if branch not in steps:
-            raise NotFound(f"{gid} has no step {branch[:100]!r} that can be completed")
+            names = ", ".join(steps) or "none"
+            raise NotFound(f"{gid} has no step {branch[:100]!r} that can be completed; its open steps are: {names}")
         until = ceil(self._clock.wall_ms() / 1000 + valid_s)
         proof = (await _proof(self._signing_tokens[0], gid, branch, str(until))).decode()
         path = f"{_transaction_path(request)}/branches/{branch}/complete?until={until}&proof={proof}"

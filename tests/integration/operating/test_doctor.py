@@ -129,7 +129,7 @@ async def test_a_dead_participant_and_its_waiting_transactions_are_reported(
     status, report = await examine("--url", node.url, "--prepared-limit", "0.01")
     assert status == 2
     assert finding(report, "participant_down")["severity"] == "critical"
-    assert "waits for the acknowledgement of dead" in finding(report, "transaction_stuck")["what"]
+    assert "waits for dead to apply the decision" in finding(report, "transaction_stuck")["what"]
     assert [each["gid"] for each in report["in_flight"]] == [gid]
     assert [each["where"] for each in report["unseen"]] == ["participant dead"]
     assert "dead would not answer a new leader either" in report["restart"]["why"]

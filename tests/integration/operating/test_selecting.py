@@ -227,6 +227,7 @@ def test_stuck_events_are_given_up_after_confirmation(client, tx):
         assert client.submit([Branch("desk", {"op": "send", "topic": topic, "key": key, "fails": fails})]).committed
     wait_until(lambda: len(stuck()) == 3, "three events are stuck")
 
+    assert "outlast tx give-up --participant=desk --topic=" in tx("abort", stuck()[0]["gid"], status=1)
     assert "select events with a filter" in tx("give-up", "--yes", status=2)
     assert "pass --yes. 1 event is stuck: placed 7 for desk" in tx("give-up", "--key", "7", status=1)
     assert len(stuck()) == 3

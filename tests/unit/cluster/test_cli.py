@@ -502,6 +502,19 @@ async def test_submit_reads_stdin(fake: tuple[FakeNode, str], tx: Tx, monkeypatc
         assert (await tx("submit", "--file", "-"))[0] == 2
 
 
+@pytest.mark.parametrize("state", ["running", "done"])
+async def test_aborting_an_unhandled_event_points_to_give_up(fake: tuple[FakeNode, str], tx: Tx, state: str) -> None:
+    branches = [
+        {"branch": "placed", "participant": "mail", "state": state, "reason": None},
+        {"branch": "outlast.delivered", "participant": "shop", "state": "waiting", "reason": None},
+    ]
+    fake[0].answers = [(200, TXN | {"key": "event/order-17/1/mail", "branches": branches})]
+    status, _, stderr = await tx("abort", "c-1-1")
+    assert status == 1
+    assert "decided already" in stderr
+    assert ("tx give-up --participant=mail --topic=placed --key=order-17" in stderr) == (state == "running")
+
+
 async def test_show_list_abort(fake: tuple[FakeNode, str], tx: Tx) -> None:
     fake[0].answers = [(200, TXN)]
     status, stdout, _ = await tx("show", "c-1-1", "--wait", "decided")

@@ -91,9 +91,13 @@ def test_a_result_is_bounded_as_utf_8_and_kept_in_ascii() -> None:
 @pytest.mark.parametrize(
     ("value", "reason"),
     [
-        (object(), "result_not_json: object is not JSON"),
+        (object(), "result_not_json: object is not JSON; return plain data, such as a dict of the fields you need"),
+        (Started, "result_not_json: the function returned the class Started; write Started(), with parentheses"),
         ([float("nan")], "result_not_json: nan is not JSON, at [0]"),
-        ([{"a": {object}}], "result_not_json: type is not JSON, at [0].a"),
+        (
+            [{"a": {object}}],
+            "result_not_json: type is not JSON, at [0].a; return plain data, such as a dict of the fields you need",
+        ),
     ],
 )
 def test_a_result_that_is_not_json_is_refused_with_its_type(value: object, reason: str) -> None:

@@ -348,7 +348,8 @@ def test_unfinished_transactions_are_explained_and_a_restart_is_not_advised():
     assert codes(report) == ["transaction_stuck", "transaction_stuck"]
     (why,) = report.in_flight[0].why
     assert why == (
-        "waits for the acknowledgement of orders (branch orders); the participant has not answered since then: refused"
+        "waits for orders to apply the decision to the branch orders; "
+        "the participant has not answered since then: refused"
     )
     assert f"outlast tx resolve {GID} --branch orders --commit" in report.findings[0].todo
     assert "outlast tx abort shop-1-8" in report.findings[1].todo

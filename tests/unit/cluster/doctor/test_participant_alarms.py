@@ -1,4 +1,4 @@
-"""The doctor reports a participant that has logged an alarm recently."""
+"""The doctor reports a participant that has logged an alarm recently, or whose URL is wrong."""
 
 import logging
 
@@ -28,3 +28,10 @@ async def test_an_alarm_is_a_warning_for_an_hour():
         ]
         assert report.status is Status.WARNING
         assert (await examined(server.url, later_s=3700)).status is Status.WELL
+
+
+async def test_a_wrong_path_is_reported_with_the_url_and_the_likely_cause():
+    async with serving() as server:
+        (unseen,) = (await examined(f"{server.url}/wrong")).unseen
+        assert f"GET {server.url}/wrong/branches returned HTTP 404" in unseen.why
+        assert "mount path, such as /outlast" in unseen.why

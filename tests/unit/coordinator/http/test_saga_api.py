@@ -425,6 +425,18 @@ async def test_invalid_requests_for_a_signed_link_are_refused(guarded):
         assert (await address(guarded, **asked)).code == code
 
 
+async def test_a_misspelled_step_is_answered_with_the_open_steps(guarded):
+    assert "its open steps are: desk" in (await address(guarded, branch="dsek")).json["detail"]
+
+
+async def test_a_signed_link_explains_which_body_it_accepts(guarded):
+    node, (gid, _), _ = guarded
+    reply = await node.call("POST", (await address(guarded)).json["path"], {"approved": False})
+    assert (reply.status, reply.code) == (422, "unknown_field")
+    assert '{"refused": "REASON"} to refuse' in reply.json["detail"]
+    assert gid.encode() not in reply.raw
+
+
 async def test_signed_links_work_without_a_token(shop, scripted):
     scripted.rule = about("parcel", saying({"state": "started"}))
     gid = (await begun(shop, wait="none")).json["gid"]

@@ -70,7 +70,7 @@ def test_a_world_readable_secret_is_refused_with_advice_for_containers(tmp_path)
     file.write_text(TOKEN)
     for mode in (0o444, 0o644, 0o602):
         file.chmod(mode)
-        with pytest.raises(Unusable, match=r"chmod o= .*Kubernetes.*`defaultMode: 0440`"):
+        with pytest.raises(Unusable, match=r"^refusing to use .*chmod o= .*Kubernetes.*`defaultMode: 0440`"):
             refuse_readable_by_all(file)
     file.chmod(0o440)
     assert secret_lines(file) == [TOKEN]

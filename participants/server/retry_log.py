@@ -1,0 +1,50 @@
+"""Logs failed work that will be retried. No client receives these failures as a refusal."""
+
+import logging
+from collections.abc import Mapping
+from math import inf
+from typing import Final
+
+from outlast.coordinator.protocol.causes import OPERATION_FAILED
+from outlast.coordinator.protocol.messages import Abort, Commit, Do, Pending, Request, Undo
+
+from ..blockers import LOCKED
+
+_log = logging.getLogger(__name__)
+
+_INTERVAL_S: Final = 60.0
+_LINES_PER_INTERVAL: Final = 20
+
+_WORK: Final[Mapping[type[Request], str]] = {
+    Commit: "the confirm of branch",
+    Abort: "the cancel of branch",
+    Do: "the step or event handler",
+    Undo: "the compensation of step",
+}
+
+_NOT_LOGGED: Final = (LOCKED, OPERATION_FAILED)
+"""Lock contention is routine, and an unhandled exception has already been logged with its traceback."""
+
+
+class RetryLog:
+    """Logs each failing piece of work once per interval, up to a limit for the whole participant."""
+
+    def __init__(self) -> None:
+        self._logged: set[tuple[str, str, str]] = set()
+        self._reset_at_s = -inf
+
+    def report(self, message: Request, answer: Pending, now_s: float) -> None:
+        """Logs the reason in `answer`, if it reports a failure and the rate limit allows."""
+        work = _WORK.get(type(message))
+        if work is None or answer.reason is None or answer.reason.partition(":")[0] in _NOT_LOGGED:
+            return
+        if now_s >= self._reset_at_s:
+            self._logged.clear()
+            self._reset_at_s = now_s + _INTERVAL_S
+        failed = (work, message.branch, message.gid)
+        if failed in self._logged or len(self._logged) >= _LINES_PER_INTERVAL:
+            return
+        self._logged.add(failed)
+        is_last = len(self._logged) == _LINES_PER_INTERVAL
+        note = f" (further failures are not logged for up to {_INTERVAL_S:g} s)" if is_last else ""
+        _log.warning("%s %s of %s failed and will be retried: %r%s", *failed, answer.reason, note)
