@@ -264,7 +264,9 @@ class Caller:
                 break
             url = urls[tries % len(urls)]
             if changes and not perhaps_done and left_s <= rejected_after_s.get(url, 0.0):
-                break  # this attempt would probably time out, which would turn a rejection into an unknown outcome
+                # This attempt would probably time out, which would turn a rejection into an unknown outcome.
+                urls.remove(url)
+                continue
             try:
                 last = await self.once(method, url + path, body=body, headers=headers, within_s=min(try_s, left_s))
             except Unverified as error:

@@ -56,7 +56,10 @@ def parses_json(model: Any, name: str) -> bool:
     if not is_pydantic(kind):
         return False
     fields = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
-    if name not in fields or name not in getattr(model, "model_fields_set", fields):
+    if name not in fields:
+        return False
+    validates_default = fields[name].validate_default or getattr(kind, "model_config", {}).get("validate_default")
+    if name not in getattr(model, "model_fields_set", fields) and not validates_default:
         return False
     return any(map(_mentions_json, (fields[name].annotation, *fields[name].metadata)))
 

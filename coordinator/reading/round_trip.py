@@ -312,7 +312,7 @@ def _compare_objects(sent: Any, arrived: Any, path: str, root: Any) -> None:
     for name in (*(fields_of(kind) or ()), *(getattr(sent, "__pydantic_extra__", None) or ())):
         before, after = _field(sent, name), _field(arrived, name)
         try:
-            if parses_json(sent, name) and _text(before) != _text(after):
+            if parses_json(sent, name) and before != after and _text(before) != _text(after):
                 raise Mismatch(_PARSED_TWICE, path + path_step(name))
             _compare(before, after, path + path_step(name), root, validated=True)
         except Mismatch:

@@ -905,7 +905,7 @@ async def test_one_rejected_attempt_does_not_hide_another_that_may_have_committe
     monkeypatch.setattr(Caller, "once", once)
     async with Caller(["http://127.0.0.1:9"]) as caller:
         try:
-            message = (await caller.anywhere("POST", "/x", within_s=5)).trouble
+            message = (await caller.anywhere("POST", "/x", within_s=8)).trouble
         except Unreachable as error:
             message = str(error)
     assert "This attempt had no effect" in message

@@ -1,5 +1,6 @@
 """A typed value arrives unchanged, or fails before anything commits."""
 
+import json
 import sqlite3
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -56,6 +57,14 @@ class Statement(Generic[T]):
 class Webhook(BaseModel):
     body: pydantic.Json[Any] = "{}"
     parts: list[pydantic.Json] | None = None
+
+
+class ParsedDefault(BaseModel):
+    body: pydantic.Json[Any] = Field('"12"', validate_default=True)
+
+
+class Canonical(BaseModel):
+    body: Annotated[pydantic.Json[dict], pydantic.PlainSerializer(lambda body: json.dumps(body, sort_keys=True))]
 
 
 class Hidden(BaseModel):
@@ -276,6 +285,7 @@ CHANGING = [
     (dict[UUID, Taxed], {UUID(int=1): Taxed(500)}, r"\.0000.*\.cents of echo would arrive with a different value"),
     (Webhook, Webhook(body='"12"'), r"\.body of echo would be parsed again"),
     (Webhook, Webhook(parts=['"[1]"']), r"\.parts of echo would be parsed again"),
+    (ParsedDefault, ParsedDefault(), r"\.body of echo would be parsed again"),
     (Hidden, Hidden(fee=5), r"\.fee of echo would be lost, because it has exclude=True"),
     (Hidden, Hidden(note="a"), r"\.note of echo would be lost"),
     (Card | Voucher, Voucher(amount=1), " of echo is a Voucher, but would arrive as a Card.*tag"),
@@ -306,6 +316,7 @@ def test_a_value_that_would_change_fails_where_it_leaves(hint, value, problem):
         (Card | GoldCard, GoldCard(amount=1, bonus=2)),
         (Page[Card], Page(items=[Card(amount=1)])),
         (Hidden, Hidden()),
+        (Canonical, Canonical(body='{"b":1,"a":2}')),
         (Price, {"cents": 5}),
         (Tree, {"children": [{"children": []}]}),
         (Any, Price(cents=5)),
