@@ -110,18 +110,13 @@ class RollbackGuard:
             loss = _LOST_BY_GENERATOR.format(name=self._name)
             call.history.add(Writes(call.history.position, running_blocks(call), is_certain, loss))
 
-    def mark(self) -> int:
-        """Returns a position that separates the writes so far from all later ones."""
-        call = call_of(self._branch)
-        return 0 if call is None else call.history.mark()
-
     def would_lose_writes(self, position: int) -> bool:
         """Whether a rollback to `position` undoes writes or events. A generator's cleanup has its own checks."""
         return not _is_cleanup() and any(each.is_certain for each in self._writes_since(position))
 
-    def may_have_changed_rows(self, since: int) -> bool:
-        """Whether there are writes other than events since a position."""
-        return any(not each.is_event for each in self._writes_since(since))
+    def row_writes_since(self, position: int) -> list[Writes]:
+        """The certain and possible writes since a position, other than events."""
+        return [each for each in self._writes_since(position) if not each.is_event]
 
     def _writes_since(self, position: int) -> list[Writes]:
         call = call_of(self._branch)

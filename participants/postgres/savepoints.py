@@ -79,6 +79,12 @@ class Savepoints:
         undo = f"ROLLBACK TO SAVEPOINT {savepoint.name}; RELEASE SAVEPOINT {savepoint.name}"
         await self._connection().execute("; ".join([undo, *(f"SAVEPOINT {each.name}" for each in later)]))
 
+    async def undo_queries(self, savepoint: Savepoint) -> None:
+        """Undoes the statements since `savepoint`, but keeps the events and all savepoints."""
+        later = self._open[self._open.index(savepoint) + 1 :]
+        undo = f"ROLLBACK TO SAVEPOINT {savepoint.name}"
+        await self._connection().execute("; ".join([undo, *(f"SAVEPOINT {each.name}" for each in later)]))
+
     def forget(self, savepoint: Savepoint) -> None:
         """Stops tracking a savepoint that nobody will use again."""
         self._open.remove(savepoint)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def make_session(factory: Any, bind: Connection, block: SessionBlock) -> BranchSession:
-    """The session of a plain function. Raises `TypeError` or `ValueError` for an unsuitable factory."""
+    """The session of a plain function. Raises `TypeError` for an unsuitable factory."""
     watch_for_second_sessions(bind, block)
     if factory is None:
         return BranchSession(bind, block=block)
@@ -23,7 +23,7 @@ def make_session(factory: Any, bind: Connection, block: SessionBlock) -> BranchS
 
 
 def make_async_session(factory: Any, bind: "AsyncConnection", block: SessionBlock) -> "AsyncSession":
-    """The session of an async function. Raises `TypeError` or `ValueError` for an unsuitable factory."""
+    """The session of an async function. Raises `TypeError` for an unsuitable factory."""
     from sqlalchemy.ext.asyncio import AsyncSession  # needs greenlet, which SQLite does not
 
     assert bind.sync_connection is not None, "it has been started"
@@ -40,18 +40,25 @@ def make_async_session(factory: Any, bind: "AsyncConnection", block: SessionBloc
     return session
 
 
+def needs_final_commit(session: Session) -> bool:
+    """Whether the block ends with `session.commit()`. A needless commit would run a factory's listeners again."""
+    return session.in_transaction() or not isinstance(session, _FactorySession)
+
+
 def _class_and_options(factory: Any, base: type, wanted: str) -> tuple[Any, dict[str, Any]]:
     kind = getattr(factory, "class_", factory)
     if not (isinstance(kind, type) and issubclass(kind, base)):
         given = factory.__name__ if isinstance(factory, type) else f"this {type(factory).__name__} object"
         raise TypeError(f"branch.session() needs {wanted}, and cannot use {given}")
-    return kind, {} if kind is factory else dict(factory.kw)
+    if kind is factory:
+        return kind, {}
+    if not type(factory).__call__.__module__.startswith("sqlalchemy."):
+        raise TypeError("branch.session() cannot use a sessionmaker that overrides __call__; pass a plain sessionmaker")
+    return kind, dict(factory.kw)
 
 
 def _options_for(bind: Connection, options: dict[str, Any]) -> dict[str, Any]:
     """The factory's options without its engine. Gives `bind` the engine's schema names, which select the tables."""
-    if options.pop("binds", None):
-        raise _routes_statements("has the binds option")
     engine = options.pop("bind", None)
     if engine is not None and (schemas := engine.get_execution_options().get("schema_translate_map")):
         bind.execution_options(schema_translate_map=schemas)
@@ -62,13 +69,20 @@ def _options_for(bind: Connection, options: dict[str, Any]) -> dict[str, Any]:
 @lru_cache(maxsize=128)
 def _branch_class(kind: type[Session]) -> type[BranchSession]:
     """A subclass inherits the event listeners of both its bases, including those that are added later."""
-    if kind.get_bind is not Session.get_bind:
-        raise _routes_statements("overrides get_bind()")
-    return type(kind.__name__, (BranchSession, kind), {})
+    return type(kind.__name__, (_FactorySession, kind), {})
 
 
-def _routes_statements(how: str) -> ValueError:
-    return ValueError(
-        f"branch.session() cannot use a session that {how}, because its statements could run outside the branch. "
-        "Pass a sessionmaker for the participant's database only"
-    )
+class _FactorySession(BranchSession):
+    """Rejects statements that the application's session class sends to another engine."""
+
+    def __init__(self, *, bind: Connection, **options: Any) -> None:
+        self._branch_connection = bind
+        super().__init__(bind=bind, **options)
+
+    def get_bind(self, *arguments: Any, **options: Any) -> Connection:
+        if super().get_bind(*arguments, **options) is not self._branch_connection:
+            raise ValueError(
+                "the session would run this statement outside the branch, because it chooses its own engine. Give "
+                "branch.session() a sessionmaker without the binds option, whose class does not select an engine"
+            )
+        return self._branch_connection

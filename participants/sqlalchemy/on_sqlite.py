@@ -89,3 +89,6 @@ class _Savepoints:
 
     async def roll_back(self, savepoint: Any) -> None:
         self._savepoints.roll_back(savepoint)
+
+    async def undo_queries(self, savepoint: Any) -> None:
+        """A query cannot write on SQLite."""

@@ -21,7 +21,7 @@ from ..calls.rollbacks import RollbackGuard
 from ..calls.write_recognition import Effect, effect_of, effect_with_result
 from ..operations import Refuse
 from ..postgres.fractions import check_fractions
-from .factories import make_async_session
+from .factories import make_async_session, needs_final_commit
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
 from .mysql_dialects import DIALECTS, dialect_name, keep_limit
 from .session_block import NESTED, BranchSession, Savepoints, SessionBlock
@@ -79,7 +79,10 @@ async def session_on(connection: "AsyncpgConnection | AsyncmyConnection", factor
             yield session
             block.leave()
             session.sync_session.expire_on_commit = False  # the objects stay readable after the block
-            await session.commit()
+            if needs_final_commit(session.sync_session):
+                await session.commit()
+            else:
+                await block.commit()
         except BaseException as error:
             block.leave()
             connection.failed(error)
@@ -203,7 +206,7 @@ class _MariaDbSavepoints:
     """Emulated savepoints for MariaDB: a rollback discards events, and fails the branch if rows were written."""
 
     forget = staticmethod(_ignore)
-    release = staticmethod(_nothing)
+    release = undo_queries = staticmethod(_nothing)
 
     def __init__(self, branch: Any) -> None:
         self._branch = branch

@@ -37,7 +37,7 @@ def _after_begin(session: Session, _transaction: SessionTransaction, connection:
             _reported.add(type(session))
             _log.warning(
                 "a second session is using the connection of a branch.session() block. Its commit() does not protect "
-                "its work from a later rollback, and its flushed changes can be saved without a commit(). Pass your "
-                "sessionmaker to branch.session() instead. This warning is logged only once",
+                "its work from a rollback of the block, and its flushed changes may be saved without a commit(). "
+                "Pass your sessionmaker to branch.session() instead. This warning is logged only once",
                 stack_info=True,
             )

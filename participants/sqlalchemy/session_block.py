@@ -25,6 +25,10 @@ _LOST_BY_CLOSE: Final = (
     "closed a session that had uncommitted changes, which discarded them: leave the closing to branch.session(), or"
     " call commit() or rollback() first"
 )
+_QUERY_UNDONE_BY_CLOSE: Final = (
+    "closed a session after a query that locks rows or calls a function, which rolled back that query but kept the"
+    " events: leave the closing to branch.session(), or call commit() or rollback() first"
+)
 _LOST_AFTER_COMMIT: Final = (
     "rolled back a branch.session() block after a second session had committed on the block's connection, which also"
     " undid that commit: pass your sessionmaker to branch.session() instead of binding a second session"
@@ -44,6 +48,10 @@ class Savepoints(Protocol):
 
     async def roll_back(self, savepoint: Any) -> None:
         """Undoes the work since `savepoint`, and releases it."""
+        ...
+
+    async def undo_queries(self, savepoint: Any) -> None:
+        """Undoes the side effects of the queries since `savepoint`, if possible. Keeps the events and the savepoint."""
         ...
 
     def forget(self, savepoint: Any) -> None:
@@ -72,6 +80,10 @@ class _GuardedSavepoints:
         undo, keep = partial(self._savepoints.roll_back, savepoint), partial(self._savepoints.release, savepoint)
         await self._guard.roll_back(position, undo, keep)
 
+    async def undo_queries(self, guarded: tuple[Any, int]) -> None:
+        savepoint, _ = guarded
+        await self._savepoints.undo_queries(savepoint)
+
     def forget(self, guarded: tuple[Any, int]) -> None:
         savepoint, _ = guarded
         self._savepoints.forget(savepoint)
@@ -87,6 +99,8 @@ class SessionBlock:
         """At the beginning of the block, or at the session's last commit or rollback."""
         self._explicit: Any = None
         """At `session.begin()`: its rollback keeps what the block did earlier."""
+        self._before_queries: Any = None
+        """At the session's first statement, but only if the operation has written directly to the branch before it."""
         self._nested: dict[str, Any] = {}
         """Those of `session.begin_nested()`, by SQLAlchemy's names, which are not unique across sessions."""
         self.ending = False
@@ -101,8 +115,8 @@ class SessionBlock:
         """Since the last commit, another session on the block's connection has called `commit()`, to no effect."""
         self.is_session_closing = False
         """The operation's own `session.close()` is running."""
-        self.keeps_work_before: int | None = None
-        """The position of the first statement in the session's transaction, or None if `close()` keeps nothing."""
+        self.lost_by_close: str | None = None
+        """Describes what the running `session.close()` discards."""
         self.wait: Callable[[Coroutine[Any, Any, Any]], Any] = await_only
         """Runs one of these coroutines for the session, whose code is synchronous."""
         self.is_closed = False
@@ -129,45 +143,55 @@ class SessionBlock:
             self._forget_inner()
             self._explicit = await self._savepoints.create()
 
+    def follows_direct_writes(self) -> bool:
+        """Whether the session's first statement needs `protect_direct_writes`."""
+        savepoint = self._explicit or self._start
+        return savepoint is not None and not self.ending and bool(self.guard.row_writes_since(savepoint[1]))
+
+    async def protect_direct_writes(self) -> None:
+        """Lets `session.close()` undo the session's queries without the earlier work."""
+        self._before_queries = await self._savepoints.create()
+
     async def commit(self) -> None:
         """Keeps the work so far, even if the block fails later. The branch as a whole can still abort."""
         if self._start is not None:
             self._forget_inner()
             await self._savepoints.release(self._start)
             self.settled, self.commit_skipped, self.second_session_committed = True, False, False
+            self.lost_by_close = None  # a subclass may commit in its close()
             await self.begin()
 
     async def rollback(self) -> None:
         """Undoes the session's transaction."""
         savepoint = self._explicit or self._start
-        closes_with_writes = self.is_session_closing and savepoint and self.guard.would_lose_writes(savepoint[1])
-        if closes_with_writes and await self._has_only_read():
-            self.settled = True
-            return
-        await self._roll_back()
-        if closes_with_writes:
-            self.guard.note_possible_loss(_LOST_BY_CLOSE)
-
-    async def _has_only_read(self) -> bool:
-        """Whether `close()` needs no rollback.
-
-        Even reading an expired attribute begins a transaction. That must not decide whether an event survives.
-        """
-        since = self.keeps_work_before
-        if since is None or self._explicit is not None or self.guard.may_have_changed_rows(since):
-            return False
-        try:
-            await self._savepoints.release(await self._savepoints.create())
-        except Exception:  # noqa: BLE001  # a statement has failed, so only a rollback lets the transaction continue
-            return False
-        return True
-
-    async def _roll_back(self) -> None:
+        if self.is_session_closing and savepoint is not None and self.guard.would_lose_writes(savepoint[1]):
+            if await self._undo_only_queries(self._before_queries or savepoint):
+                return
+            self.lost_by_close = _LOST_BY_CLOSE
         explicit, self._explicit = self._explicit, None
         if explicit is None:
             await self.undo()
         else:
             await self._return_to(explicit)
+
+    async def _undo_only_queries(self, savepoint: tuple[Any, int]) -> bool:
+        """Ends the transaction of a closing session that has only read. Returns False if it needs a full rollback.
+
+        Even reading an expired attribute begins a transaction. That must not decide whether an event survives.
+        """
+        writes = self.guard.row_writes_since(savepoint[1])
+        if self.lost_by_close is not None or any(each.is_certain for each in writes):
+            return False
+        try:
+            await self._savepoints.release(await self._savepoints.create())
+        except Exception:  # noqa: BLE001  # a statement has failed, and it may have been a write
+            return False
+        await self._savepoints.undo_queries(savepoint)
+        self._forget_inner()
+        self.settled = True
+        if writes:
+            self.lost_by_close = _QUERY_UNDONE_BY_CLOSE
+        return True
 
     async def undo(self) -> None:
         """Undoes all work since the block began, or since its last commit."""
@@ -187,9 +211,9 @@ class SessionBlock:
         if undoes_commit:
             self.guard.note_possible_loss(_LOST_AFTER_COMMIT, before=position)
 
-    async def note_closed_with_changes(self) -> None:
-        """Records that `session.close()` has discarded changes that were not flushed."""
-        self.guard.note_possible_loss(_LOST_BY_CLOSE)
+    async def note_possible_loss(self, loss: str) -> None:
+        """A coroutine for the same reason as `note_discarded_changes`."""
+        self.guard.note_possible_loss(loss)
 
     async def note_discarded_changes(self) -> None:
         """A coroutine, because the guard must see the caller's exception, and a greenlet does not."""
@@ -203,14 +227,17 @@ class SessionBlock:
             await self._savepoints.release(self._nested[name])
             del self._nested[name]
         else:
-            await self._savepoints.roll_back(self._nested.pop(name))
+            savepoint = self._nested.pop(name)
+            if self.is_session_closing and self.guard.would_lose_writes(savepoint[1]):
+                self.lost_by_close = _LOST_BY_CLOSE
+            await self._savepoints.roll_back(savepoint)
 
     def _forget_inner(self) -> None:
         """The savepoint that is about to end takes these with it."""
-        for savepoint in (self._explicit, *self._nested.values()):
+        for savepoint in (self._explicit, self._before_queries, *self._nested.values()):
             if savepoint is not None:
                 self._savepoints.forget(savepoint)
-        self._explicit = None
+        self._explicit = self._before_queries = None
         self._nested.clear()
 
 
@@ -245,17 +272,23 @@ class BranchSession(Session):
 
     def close(self) -> None:
         """Closes the session, and reports the work that this discards."""
+        self._close_with(super().close)
+
+    def reset(self) -> None:
+        """SQLAlchemy's other way to close a session."""
+        self._close_with(super().reset)
+
+    def _close_with(self, close: Callable[[], None]) -> None:
         self.note_discarded_changes()
         block = self.block
         block.is_session_closing = not block.ending
-        if discards_changes := block.is_session_closing and self._has_unflushed_changes():
-            block.keeps_work_before = None
+        block.lost_by_close = _LOST_BY_CLOSE if block.is_session_closing and self._has_unflushed_changes() else None
         try:
-            super().close()
+            close()
         finally:
             block.is_session_closing = False
-        if discards_changes:
-            block.wait(block.note_closed_with_changes())
+        if block.lost_by_close is not None:
+            block.wait(block.note_possible_loss(block.lost_by_close))
 
     def _has_unflushed_changes(self) -> bool:
         return bool(self.new or self.deleted or any(map(self.is_modified, self.dirty)))
@@ -295,8 +328,8 @@ class BranchSession(Session):
 
 @event.listens_for(BranchSession, "after_begin", insert=True)
 def _after_begin(session: BranchSession, transaction: SessionTransaction, _connection: Any) -> None:
-    if transaction.parent is None:
-        session.block.keeps_work_before = session.block.guard.mark()
+    if transaction.parent is None and session.block.follows_direct_writes():
+        session.block.wait(session.block.protect_direct_writes())
 
 
 @event.listens_for(BranchSession, "after_flush")

@@ -17,7 +17,7 @@ from sqlalchemy.util import greenlet_spawn
 from outlast.coordinator.client.coroutines import run_now
 
 from ..calls.bridge import Bridge
-from .factories import make_session
+from .factories import make_session, needs_final_commit
 from .session_block import SessionBlock
 
 if TYPE_CHECKING:
@@ -64,7 +64,10 @@ def session_in(
         yield session
         block.leave()
         session.expire_on_commit = False  # the objects stay readable after the block
-        session.commit()
+        if needs_final_commit(session):
+            session.commit()
+        else:
+            block.wait(block.commit())
     except BaseException as error:
         block.leave()
         failed(error)

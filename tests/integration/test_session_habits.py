@@ -125,6 +125,24 @@ async def test_the_engines_schema_names_apply(bench):
     assert balance == 99
 
 
+@on("sqlite")
+@pytest.mark.parametrize(("end", "expected"), [("commit", (1, 1)), ("flush", (1, 1)), ("rollback", (0, 0))])
+async def test_a_factorys_commit_listener_runs_once_for_each_commit(bench, end, expected):
+    def work(branch):
+        maker = sessionmaker()
+        event.listen(maker, "after_commit", lambda _: branch.publish("paid", "ann", {}))
+        with branch.session(maker) as session:
+            pay(session)
+            getattr(session, end)()
+
+    assert await committed(bench, work) == expected
+
+
+class TenantMaker(sessionmaker):
+    def __call__(self, **options):
+        return super().__call__(info={"tenant": 7}, **options)
+
+
 class Routing(Session):
     def get_bind(self, *_arguments, **_options):
         return create_engine("sqlite://")
@@ -136,8 +154,9 @@ class Routing(Session):
     [
         (Session(), "cannot use this Session object"),
         (async_sessionmaker(), "needs a sessionmaker or a Session class in a plain function"),
-        (Routing, "overrides get_bind()"),
-        (sessionmaker(binds={Account: create_engine("sqlite://")}), "has the binds option"),
+        (Routing, "outside the branch"),
+        (TenantMaker(), "overrides __call__"),
+        (sessionmaker(binds={Account: create_engine("sqlite://")}), "outside the branch"),
     ],
 )
 async def test_an_unsuitable_factory_fails_the_operation(bench, caplog, factory, message):
@@ -226,4 +245,31 @@ async def test_closing_recovers_from_a_failed_read(bench, caplog):
         branch.execute(PAY)
 
     assert await committed(bench, work) == (1, 0)
+    assert "may have lost work" in caplog.text
+
+
+@on("postgres")
+@pytest.mark.parametrize("query", ["SELECT pay()", "SELECT name, pay() FROM account WHERE name = 'ann'"])
+@pytest.mark.parametrize("close", ["close", "reset"])
+async def test_closing_undoes_a_write_inside_a_query_as_version_0_2_did(bench, query, close):
+    await bench.sql(f"CREATE FUNCTION pay() RETURNS void LANGUAGE sql AS $${PAY}$$")
+
+    async def work(branch):
+        async with branch.session() as session:
+            await branch.execute(PAY)
+            await session.execute(text(query))
+            branch.publish("paid", "ann", {})
+            await getattr(session, close)()
+
+    assert await committed(bench, work) == (1, 1)
+
+
+@on("sqlite")
+async def test_closing_inside_a_nested_transaction_raises_an_alarm(bench, caplog):
+    def work(branch):
+        with branch.session() as session, closing(session):
+            session.begin_nested()
+            session.execute(text(PAY))
+
+    assert await committed(bench, work) == (0, 0)
     assert "may have lost work" in caplog.text
