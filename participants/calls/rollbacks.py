@@ -110,17 +110,19 @@ class RollbackGuard:
             loss = _LOST_BY_GENERATOR.format(name=self._name)
             call.history.add(Writes(call.history.position, running_blocks(call), is_certain, loss))
 
-    def would_lose_writes(self, position: int) -> bool:
-        """Whether a rollback to `position` undoes writes or events. A generator's cleanup has its own checks."""
-        return not _is_cleanup() and any(each.is_certain for each in self._writes_since(position))
-
-    def row_writes_since(self, position: int) -> list[Writes]:
-        """The certain and possible writes since a position, other than events."""
-        return [each for each in self._writes_since(position) if not each.is_event]
-
-    def _writes_since(self, position: int) -> list[Writes]:
+    def mark(self) -> int:
+        """Returns a position that separates the writes so far from all later ones."""
         call = call_of(self._branch)
-        return [] if call is None else call.history.writes_since(position)
+        return 0 if call is None else call.history.mark()
+
+    def undoable_writes(self, position: int) -> list[Writes]:
+        """What a rollback to `position` would undo. Empty in a generator's cleanup, which has its own checks."""
+        call = call_of(self._branch)
+        return [] if call is None or _is_cleanup() else call.history.writes_since(position)
+
+    def would_lose_writes(self, position: int) -> bool:
+        """Whether any of the `undoable_writes` is certain."""
+        return any(each.is_certain for each in self.undoable_writes(position))
 
     def note_possible_loss(self, loss: str, *, before: int | None = None) -> None:
         """Causes an alarm, unless a later rollback shows that the function did not want the work.

@@ -42,7 +42,7 @@ def make_async_session(factory: Any, bind: "AsyncConnection", block: SessionBloc
 
 def needs_final_commit(session: Session) -> bool:
     """Whether the block ends with `session.commit()`. A needless commit would run a factory's listeners again."""
-    return session.in_transaction() or not isinstance(session, _FactorySession)
+    return not isinstance(session, _FactorySession) or session.in_transaction() or bool(session.dirty)
 
 
 def _class_and_options(factory: Any, base: type, wanted: str) -> tuple[Any, dict[str, Any]]:

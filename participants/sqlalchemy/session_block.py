@@ -22,7 +22,7 @@ NESTED: Final = re.compile(r"((?:RELEASE |ROLLBACK TO )?SAVEPOINT) (sa_savepoint
 """The statements that SQLAlchemy sends for `begin_nested()`."""
 
 _LOST_BY_CLOSE: Final = (
-    "closed a session that had uncommitted changes, which discarded them: leave the closing to branch.session(), or"
+    "closed a session, which discarded the block's uncommitted work: leave the closing to branch.session(), or"
     " call commit() or rollback() first"
 )
 _QUERY_UNDONE_BY_CLOSE: Final = (
@@ -99,8 +99,6 @@ class SessionBlock:
         """At the beginning of the block, or at the session's last commit or rollback."""
         self._explicit: Any = None
         """At `session.begin()`: its rollback keeps what the block did earlier."""
-        self._before_queries: Any = None
-        """At the session's first statement, but only if the operation has written directly to the branch before it."""
         self._nested: dict[str, Any] = {}
         """Those of `session.begin_nested()`, by SQLAlchemy's names, which are not unique across sessions."""
         self.ending = False
@@ -115,6 +113,8 @@ class SessionBlock:
         """Since the last commit, another session on the block's connection has called `commit()`, to no effect."""
         self.is_session_closing = False
         """The operation's own `session.close()` is running."""
+        self.first_statement = 0
+        """The position of the first statement in the session's transaction."""
         self.lost_by_close: str | None = None
         """Describes what the running `session.close()` discards."""
         self.wait: Callable[[Coroutine[Any, Any, Any]], Any] = await_only
@@ -143,15 +143,6 @@ class SessionBlock:
             self._forget_inner()
             self._explicit = await self._savepoints.create()
 
-    def follows_direct_writes(self) -> bool:
-        """Whether the session's first statement needs `protect_direct_writes`."""
-        savepoint = self._explicit or self._start
-        return savepoint is not None and not self.ending and bool(self.guard.row_writes_since(savepoint[1]))
-
-    async def protect_direct_writes(self) -> None:
-        """Lets `session.close()` undo the session's queries without the earlier work."""
-        self._before_queries = await self._savepoints.create()
-
     async def commit(self) -> None:
         """Keeps the work so far, even if the block fails later. The branch as a whole can still abort."""
         if self._start is not None:
@@ -164,32 +155,38 @@ class SessionBlock:
     async def rollback(self) -> None:
         """Undoes the session's transaction."""
         savepoint = self._explicit or self._start
-        if self.is_session_closing and savepoint is not None and self.guard.would_lose_writes(savepoint[1]):
-            if await self._undo_only_queries(self._before_queries or savepoint):
+        if self.is_session_closing and savepoint is not None:
+            if await self._end_read_only(savepoint):
                 return
-            self.lost_by_close = _LOST_BY_CLOSE
+            if self.guard.would_lose_writes(savepoint[1]):
+                self.lost_by_close = _LOST_BY_CLOSE
         explicit, self._explicit = self._explicit, None
         if explicit is None:
             await self.undo()
         else:
             await self._return_to(explicit)
 
-    async def _undo_only_queries(self, savepoint: tuple[Any, int]) -> bool:
+    async def _end_read_only(self, savepoint: tuple[Any, int]) -> bool:
         """Ends the transaction of a closing session that has only read. Returns False if it needs a full rollback.
 
         Even reading an expired attribute begins a transaction. That must not decide whether an event survives.
         """
-        writes = self.guard.row_writes_since(savepoint[1])
-        if self.lost_by_close is not None or any(each.is_certain for each in writes):
+        writes = self.guard.undoable_writes(savepoint[1])
+        earlier = [each for each in writes if not each.is_event and each.position < self.first_statement]
+        later = [each for each in writes if not each.is_event and each.position >= self.first_statement]
+        has_work_to_keep = len(later) < len(writes)
+        must_undo_all = any(each.is_certain for each in later) or bool(earlier and later)
+        if not has_work_to_keep or must_undo_all or self.lost_by_close is not None:
             return False
         try:
             await self._savepoints.release(await self._savepoints.create())
         except Exception:  # noqa: BLE001  # a statement has failed, and it may have been a write
             return False
-        await self._savepoints.undo_queries(savepoint)
+        if not earlier:  # no savepoint separates the queries from the direct writes before them
+            await self._savepoints.undo_queries(savepoint)
         self._forget_inner()
         self.settled = True
-        if writes:
+        if later:
             self.lost_by_close = _QUERY_UNDONE_BY_CLOSE
         return True
 
@@ -234,10 +231,10 @@ class SessionBlock:
 
     def _forget_inner(self) -> None:
         """The savepoint that is about to end takes these with it."""
-        for savepoint in (self._explicit, self._before_queries, *self._nested.values()):
+        for savepoint in (self._explicit, *self._nested.values()):
             if savepoint is not None:
                 self._savepoints.forget(savepoint)
-        self._explicit = self._before_queries = None
+        self._explicit = None
         self._nested.clear()
 
 
@@ -291,6 +288,7 @@ class BranchSession(Session):
             block.wait(block.note_possible_loss(block.lost_by_close))
 
     def _has_unflushed_changes(self) -> bool:
+        """Whether a flush would write anything."""
         return bool(self.new or self.deleted or any(map(self.is_modified, self.dirty)))
 
     def note_discarded_changes(self) -> None:
@@ -328,8 +326,8 @@ class BranchSession(Session):
 
 @event.listens_for(BranchSession, "after_begin", insert=True)
 def _after_begin(session: BranchSession, transaction: SessionTransaction, _connection: Any) -> None:
-    if transaction.parent is None and session.block.follows_direct_writes():
-        session.block.wait(session.block.protect_direct_writes())
+    if transaction.parent is None:
+        session.block.first_statement = session.block.guard.mark()
 
 
 @event.listens_for(BranchSession, "after_flush")

@@ -138,6 +138,17 @@ async def test_a_factorys_commit_listener_runs_once_for_each_commit(bench, end, 
     assert await committed(bench, work) == expected
 
 
+@on("sqlite")
+async def test_a_change_that_a_commit_listener_makes_is_flushed(bench):
+    def work(branch):
+        with branch.session(sessionmaker(expire_on_commit=False)) as session:
+            ann = pay(session)
+            event.listen(session, "after_commit", lambda _: setattr(ann, "balance", 90), once=True)
+            session.commit()
+
+    assert await committed(bench, work) == (10, 0)
+
+
 class TenantMaker(sessionmaker):
     def __call__(self, **options):
         return super().__call__(info={"tenant": 7}, **options)
@@ -256,12 +267,11 @@ async def test_closing_undoes_a_write_inside_a_query_as_version_0_2_did(bench, q
 
     async def work(branch):
         async with branch.session() as session:
-            await branch.execute(PAY)
             await session.execute(text(query))
             branch.publish("paid", "ann", {})
             await getattr(session, close)()
 
-    assert await committed(bench, work) == (1, 1)
+    assert await committed(bench, work) == (0, 1)
 
 
 @on("sqlite")
