@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
+from .branch_session import BranchSession
 from .second_sessions import watch_for_second_sessions
-from .session_block import BranchSession, SessionBlock
+from .session_block import SessionBlock
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
@@ -49,7 +50,8 @@ def _class_and_options(factory: Any, base: type, wanted: str) -> tuple[Any, dict
     kind = getattr(factory, "class_", factory)
     if not (isinstance(kind, type) and issubclass(kind, base)):
         given = factory.__name__ if isinstance(factory, type) else f"this {type(factory).__name__} object"
-        raise TypeError(f"branch.session() needs {wanted}, and cannot use {given}")
+        advice = "; pass its session_factory attribute instead" if hasattr(factory, "session_factory") else ""
+        raise TypeError(f"branch.session() needs {wanted}, and cannot use {given}{advice}")
     if kind is factory:
         return kind, {}
     if not type(factory).__call__.__module__.startswith("sqlalchemy."):

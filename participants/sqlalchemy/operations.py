@@ -21,10 +21,11 @@ from ..calls.rollbacks import RollbackGuard
 from ..calls.write_recognition import Effect, effect_of, effect_with_result
 from ..operations import Refuse
 from ..postgres.fractions import check_fractions
+from .branch_session import BranchSession
 from .factories import make_async_session, needs_final_commit
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
 from .mysql_dialects import DIALECTS, dialect_name, keep_limit
-from .session_block import NESTED, BranchSession, Savepoints, SessionBlock
+from .session_block import NESTED, Savepoints, SessionBlock
 
 _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
 """From the weakest to the strongest."""

@@ -11,7 +11,8 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from .session_block import BranchSession, SessionBlock
+from .branch_session import BranchSession
+from .session_block import SessionBlock
 
 _log = logging.getLogger(__name__)
 

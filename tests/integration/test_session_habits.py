@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from outlast import Refuse
 from outlast.participants.calls import running
@@ -165,6 +165,7 @@ class Routing(Session):
     [
         (Session(), "cannot use this Session object"),
         (async_sessionmaker(), "needs a sessionmaker or a Session class in a plain function"),
+        (scoped_session(sessionmaker()), "pass its session_factory attribute"),
         (Routing, "outside the branch"),
         (TenantMaker(), "overrides __call__"),
         (sessionmaker(binds={Account: create_engine("sqlite://")}), "outside the branch"),

@@ -8,7 +8,7 @@ from hypothesis import given
 from outlast.participants.postgres import savepoints, sync_branch
 from outlast.participants.sqlalchemy import json_values, sync_sessions
 from outlast.participants.sqlalchemy import operations as sessions
-from outlast.participants.sqlalchemy.session_block import BranchSession
+from outlast.participants.sqlalchemy.branch_session import BranchSession
 from outlast.participants.sqlite import SqliteBranch, dbapi
 from tests.differential import HUNT, known_bad
 from tests.differential.operations.databases import (
