@@ -1,6 +1,7 @@
 """Helps Pydantic read back the JSON of its own models, in the cases where its output is not valid input."""
 
 import typing
+from functools import lru_cache
 from typing import Any
 
 from .annotations import fields_in, is_pydantic
@@ -52,16 +53,20 @@ def without_computed_fields(members: tuple[Any, ...], value: dict[str, Any]) -> 
 
 def parses_json(model: Any, name: str) -> bool:
     """Whether a field of a model has been through Pydantic's `Json`, which parses text but writes the parsed value."""
-    kind = type(model)
-    if not is_pydantic(kind):
-        return False
-    fields = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
+    kind: type = type(model)
+    fields = _json_fields(kind)
     if name not in fields:
         return False
     validates_default = fields[name].validate_default or getattr(kind, "model_config", {}).get("validate_default")
-    if name not in getattr(model, "model_fields_set", fields) and not validates_default:
-        return False
-    return any(map(_mentions_json, (fields[name].annotation, *fields[name].metadata)))
+    return bool(validates_default) or name in getattr(model, "model_fields_set", fields)
+
+
+@lru_cache(maxsize=1024)
+def _json_fields(kind: type) -> dict[str, Any]:
+    if not is_pydantic(kind):
+        return {}
+    fields = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
+    return {name: each for name, each in fields.items() if any(map(_mentions_json, (each.annotation, *each.metadata)))}
 
 
 def _mentions_json(hint: Any) -> bool:
