@@ -31,6 +31,7 @@
     intended_writes      `outside_branch`, which declares such writes as intended
     drivers              reports the statements on a database driver's own connections
     extension_drivers    does the same for psycopg2 and `sqlite3`, whose classes are written in C
+    sql_text             rejects a statement that is not a string
     write_recognition    tells from the text of a statement whether it writes
 
 The same check for a missing `await` applies to an application-managed transaction:

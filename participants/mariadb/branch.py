@@ -6,6 +6,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
 
 from ..calls.running import used_too_late
+from ..calls.sql_text import require_sql_text
 from ..calls.tracking import block, statement
 from ..events.event import Publishes
 from ..manager import BranchId
@@ -123,6 +124,7 @@ class MariaDbBranch(Publishes):
                 "an earlier statement of this branch failed, so the branch can only be refused"
             ) from self.failure
         try:
+            require_sql_text(sql)
             word = _first_word(sql)
             if _SHARED.search(sql) and (shared := _SHARED.search(_QUOTED.sub(" ", sql))):
                 clause = " ".join(shared[0].upper().split())

@@ -90,6 +90,8 @@ _NOT_ALLOWED: Final = {
     1142: "the participant's user lacks a privilege",
     1143: "the participant's user lacks a privilege",
 }
+NAMES_ITS_OBJECT: Final = frozenset({NOT_NULL, 1142, 1143, 1264, 1364, 1406})
+"""Errors worth logging: their message names a column or table that the refusal does not, and contains no values."""
 
 
 def code_of(error: BaseException) -> int:

@@ -28,7 +28,7 @@ from ..prepared.settings import time_to_work_s
 from .branch import MariaDbBranch
 from .checks import Fitness
 from .connections import Connections
-from .errors import LOST, is_loss, lacks_own_table, refusal, said, unavailable
+from .errors import LOST, NAMES_ITS_OBJECT, code_of, is_loss, lacks_own_table, refusal, said, unavailable
 from .kept_connections import KeptConnection, KeptConnections
 from .restarts import Restarts
 from .session import Session
@@ -235,4 +235,6 @@ def operation_failed(error: BaseException, key: BranchId) -> Refuse | Unavailabl
         return Refuse("connection_lost", retryable=True)
     if lacks_own_table(error):
         return table_missing(said(error))
+    if code_of(error) in NAMES_ITS_OBJECT:
+        _log.info("a statement in branch %s of %s failed: %s", key.branch, key.gid, said(error))
     return refusal(error) or refusal_of(error, key)

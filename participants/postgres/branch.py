@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from ..calls.rollbacks import RollbackGuard
 from ..calls.running import used_too_late
+from ..calls.sql_text import require_sql_text
 from ..calls.tracking import block, lend, statement
 from ..events.event import Publishes
 from ..manager import BranchId
@@ -97,6 +98,7 @@ class PostgresBranch(Publishes):
     @statement
     async def execute(self, query: str, *arguments: Any) -> str:
         """Runs SQL, and returns the last command tag, such as `UPDATE 1`. Several statements can take no arguments."""
+        require_sql_text(query)
         if self._unused and _COMES_FIRST.match(query):
             return await self._execute_first(query, *arguments)
         await check_fractions(self._live_connection(), query, [arguments])
@@ -107,6 +109,7 @@ class PostgresBranch(Publishes):
     @statement
     async def executemany(self, query: str, rows: Sequence[Sequence[Any]]) -> None:
         """Runs one statement for each of `rows`."""
+        require_sql_text(query)
         rows = collected(rows)
         await check_fractions(self._live_connection(), query, rows)
         await self._savepoints.run(query, self._usable(query).executemany, query, rows)
@@ -114,6 +117,7 @@ class PostgresBranch(Publishes):
     @statement
     async def fetch(self, query: str, *arguments: Any) -> list[Any]:
         """Runs a query, and returns all rows."""
+        require_sql_text(query)
         await check_fractions(self._live_connection(), query, [arguments])
         rows: list[Any] = await self._savepoints.run(query, self._usable(query).fetch, query, *arguments)
         self._returned(query, bool(rows))
@@ -122,6 +126,7 @@ class PostgresBranch(Publishes):
     @statement
     async def fetchrow(self, query: str, *arguments: Any) -> Any:
         """Runs a query, and returns the first row, or None."""
+        require_sql_text(query)
         await check_fractions(self._live_connection(), query, [arguments])
         row = await self._savepoints.run(query, self._usable(query).fetchrow, query, *arguments)
         self._returned(query, row is not None)
@@ -144,6 +149,7 @@ class PostgresBranch(Publishes):
         """Returns a prepared statement, which the connection caches for later branches."""
         from .proxies import watched
 
+        require_sql_text(query)
         lend(self, self._connection, is_pooled=True)
         prepared = await self._usable(query)._prepare(query, name=name, use_cache=True)  # noqa: SLF001
         return watched(prepared, self._savepoints)

@@ -46,11 +46,15 @@ _REASONS: Final[Mapping[str, tuple[str, bool]]] = {
     DEADLOCK: ("deadlock", True),
     STATEMENT_TIMEOUT: ("too_slow", True),
     "25P03": ("too_slow", True),
+    "25P02": ("failed_transaction: the operation continued after an error in its transaction", False),
+}
+
+_PREPARE_REASONS: Final[Mapping[str, tuple[str, bool]]] = {
     "53200": ("too_many_prepared", True),
     DUPLICATE_NAME: ("name_in_use", False),
     BUSY_OR_OFF: ("prepared_transactions_are_off: set max_prepared_transactions", False),
-    "25P02": ("failed_transaction: the operation continued after an error in its transaction", False),
 }
+"""Errors of PREPARE TRANSACTION. Other statements use the same codes, as for an UPDATE of a view that is read-only."""
 
 _VALUES: Final[Mapping[str, str]] = {
     "22001": "a value is too long",
@@ -76,6 +80,9 @@ def refusal(error: Any) -> Refuse | None:
         return NoLock(waited=error.server_source_function == "ProcessInterrupts")
     if code in _REASONS:
         reason, retryable = _REASONS[code]
+        return Refuse(reason, retryable=retryable)
+    if code in _PREPARE_REASONS and error.server_source_filename in (None, "twophase.c"):
+        reason, retryable = _PREPARE_REASONS[code]
         return Refuse(reason, retryable=retryable)
     if code in _VALUES:
         return Refuse(f"constraint: {_VALUES[code]}")

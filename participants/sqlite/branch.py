@@ -14,6 +14,7 @@ import apsw
 from ..blockers import LOCKED
 from ..calls.rollbacks import RollbackGuard
 from ..calls.running import used_too_late
+from ..calls.sql_text import require_sql_text
 from ..calls.tracking import tracked
 from ..calls.write_recording import note_statement
 from ..events.event import Delay, Key, published
@@ -148,6 +149,7 @@ class SqliteBranch:
         self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: "apsw.ExecTracer | None"
     ) -> Any:
         """Like `execute`, for adapters. `trace` is called before each statement runs."""
+        require_sql_text(sql)
         cursor = _Cursor(self.live_connection())
         cursor.branch = self
         cursor.exec_trace = trace
