@@ -16,8 +16,9 @@ class Refuse(Exception):
 
     def __init__(self, reason: str, *, retryable: bool = False) -> None:
         super().__init__(reason)
+        text = reason if isinstance(reason, str) else str(reason)  # such as an exception, or a form's errors
         # The reason may quote a lone surrogate from a payload, which no database can store.
-        self.reason = reason[:_REASON_LIMIT].encode(errors="replace").decode()
+        self.reason = text[:_REASON_LIMIT].encode(errors="replace").decode()
         self.retryable = bool(retryable)  # the coordinator rejects a vote with None or 1
 
 

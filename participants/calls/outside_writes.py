@@ -30,7 +30,7 @@ from .write_recognition import is_write
 _DRIVER_METHODS: Final = frozenset({"copy", "copy_expert", "copy_from", "executescript"})
 """Methods that can write, and that Django's cursor passes on to the driver's."""
 
-_CONSEQUENCE: Final = "which commits outside the branch, so the write survives an abort and runs again on a retry"
+_CONSEQUENCE: Final = "which commits outside the branch, so such a write survives an abort and runs again on a retry"
 
 _USE_THE_BRANCH: Final = "Use branch.execute() or branch.session()"
 
@@ -163,7 +163,7 @@ def _check_django(cursor: Any, method: str, sql: object) -> None:
     if call is None or not _writes(method, sql):
         return
     through = f"through Django's connection {cursor.db.alias!r}"
-    advice = f"Only a function of outlast.django.Service(using={cursor.db.alias!r}) may do so, in its own thread"
+    advice = f"Use a function of outlast.django.Service(using={cursor.db.alias!r}), and write from its own thread"
     if call.over and call.failed:
         raise RuntimeError(f"{call.name} has failed or exceeded its time limit, so it may not write {through}")
     if call.over or call.writes is OutsideWrites.ALARMED or current_call.get() is None:

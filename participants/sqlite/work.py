@@ -388,6 +388,8 @@ class Worker:
         else:
             name = str(apsw.mapping_authorizer_function[action]).removeprefix("SQLITE_").lower().replace("_", " ")
             why = f"{name}: an operation may only read and change rows"
+            if action == apsw.SQLITE_PRAGMA:
+                why += f", but it ran PRAGMA {first}"
         self._denied = self._denied or why
         return apsw.SQLITE_DENY
 

@@ -3,6 +3,7 @@
 import pytest
 from sqlalchemy import select, text
 
+from outlast import Refuse
 from tests.support.accounts import Account
 from tests.support.mariadb_bench import bench as mariadb_bench
 from tests.support.postgres_bench import bench as postgres_bench
@@ -60,3 +61,10 @@ async def test_mariadb_logs_the_column_that_cannot_be_null(mariadb_bench, caplog
     with caplog.at_level("INFO"):
         assert await run_as(mariadb_bench, "operation", work) == "constraint: a column cannot be null"
     assert "Column 'name' cannot be null" in caplog.text
+
+
+async def test_an_exception_can_be_the_reason_of_a_refusal(sqlite_bench):
+    def work(_branch):
+        raise Refuse(ValueError("no such patient"))
+
+    assert await run_as(sqlite_bench, "operation", work) == "no such patient"
