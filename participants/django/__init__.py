@@ -9,6 +9,7 @@ postgres_statements  splits a script into its statements
 postgres_text  fetches rows through asyncpg in the text format that psycopg reads
 on_mysql       the stand-in for mysqlclient and PyMySQL
 on_sqlite      the stand-in for `sqlite3`
+sqlite_locks   makes `select_for_update` lock rows on SQLite, and reports locked rows to views
 async_bridge   carries the statements of an async function from Django's thread to the event loop
 atomic_blocks  notices when an `atomic` block rolls back the work of another task
 atomic_decorator  keeps `@transaction.atomic` from rolling back a whole function unnoticed

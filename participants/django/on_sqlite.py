@@ -16,6 +16,7 @@ from ..sqlite.manager import SqliteManager
 from ..sqlite.schema import GUARD_MESSAGE
 from ..sqlite.store import Store
 from .driver import SAVEPOINT, Driver, Result
+from .sqlite_locks import enable_select_for_update
 
 _has_functions: Final[WeakSet[apsw.Connection]] = WeakSet()
 
@@ -46,6 +47,7 @@ class SqliteDriver(Driver):
     def set_up(self) -> None:
         """Defines the SQL functions. The option `init_command` is ignored: the participant chooses its own pragmas."""
         _define_functions(self._branch.live_connection())
+        enable_select_for_update(self.wrapper)
         self.wrapper.ops.last_executed_query = BaseDatabaseOperations(self.wrapper).last_executed_query
 
     def set_up_done(self) -> None:

@@ -12,6 +12,7 @@ with the record that makes it take effect exactly once. See docs/DJANGO.md.
 
 import inspect
 from collections.abc import Callable
+from contextvars import copy_context
 from functools import wraps
 from typing import Any
 
@@ -77,7 +78,8 @@ class Service(Operations):
                 return _run(Loan(self.using, branch, branch.async_branch, branch.run, strict), call)
             if isinstance(branch, Publishes):
                 return _run_async(self.using, branch, strict, call)
-            return _run(Loan(self.using, branch, None, None, strict), call)
+            # SQLite's calls share a thread, and must not inherit each other's time zone, language or tenant.
+            return copy_context().run(_run, Loan(self.using, branch, None, None, strict), call)
 
         return run if iscoroutinefunction(function) or iscoroutinefunction(inspect.unwrap(function)) else in_thread(run)
 

@@ -8,6 +8,7 @@ lost_savepoints reports the real error when MariaDB or MySQL rolls back a whole 
 operations      provides `branch.session()`, a session in the transaction of an operation
 sync_sessions   provides that session to plain functions
 on_sqlite       provides it on SQLite
+sqlite_locks    makes `with_for_update` lock rows there
 branch_session  is the class of that session
 session_block   maps the transactions of that session to savepoints of the branch
 factories       gives that session the class, options and listeners of the application's sessionmaker

@@ -13,6 +13,7 @@ from sqlalchemy.pool import NullPool
 from outlast.coordinator.client.coroutines import run_now
 
 from .session_block import NESTED, SessionBlock
+from .sqlite_locks import LockingCompiler
 from .sync_sessions import session_in
 
 _lent: ContextVar["_Connection"] = ContextVar("lent")
@@ -41,6 +42,7 @@ def _engine() -> Engine:
         set_isolation_level=_reject_autocommit,
         reset_isolation_level=lambda _connection: None,
         do_execute=_execute,
+        statement_compiler=LockingCompiler,
     )
     return engine
 

@@ -8,6 +8,7 @@
 | `branch.py` | `SqliteBranch`, through which an operation runs SQL |
 | `savepoints.py` | the savepoints of `branch.transaction()` and of sessions |
 | `dbapi.py` | a DB-API connection on a branch, for SQLAlchemy and Django |
+| `for_update.py` | locks the rows that an ORM selects for update |
 | `numpy_values.py` | notices NumPy numbers that SQLite would store as BLOBs |
 | `watchdog.py` | takes the database away from an operation that does not return |
 | `step_runner.py` | runs and compensates saga steps |

@@ -4,7 +4,7 @@ import logging
 import re
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
@@ -284,9 +284,30 @@ class SqliteBranch:
         Raises a retryable `Refuse` if another prepared branch has changed the row.
         """
         with self.mutex:
-            self._lock_shared(table, key)
+            self._lock_key(table, key, Mode.SHARE)
 
-    def _lock_shared(self, table: str, key: Sequence[Value]) -> None:
+    def lock_for_update(self, table: str, *key: Value) -> None:
+        """Like `lock_shared`, but only one branch at a time can hold the lock, as with `SELECT ... FOR UPDATE`."""
+        with self.mutex:
+            self._lock_key(table, key, Mode.UPDATE)
+
+    def key_columns(self, table: str) -> Sequence[str]:
+        """For adapters: the columns of a table's primary key, or none if its rows cannot be locked."""
+        known = self._tables.get(table.lower())
+        return () if known is None else known.keys[0].column_names
+
+    def lock_read_rows(self, table: str, keys: Iterable[Sequence[Value]], mode: Mode) -> None:
+        """For adapters: locks rows by their keys as stored. A conflict refuses the branch, even if it is caught."""
+        primary = self._tables[table.lower()].keys[0]
+        try:
+            for text in map(primary.text, keys):
+                if text is not None:  # None is the missing side of an outer join
+                    self._request(RowLock(primary.table, primary.name, text), mode)
+        except Blocked as blocked:
+            self.blocked = blocked
+            raise
+
+    def _lock_key(self, table: str, key: Sequence[Value], mode: Mode) -> None:
         known = self._tables.get(table.lower())
         if known is None:
             raise ValueError(f"there is no table {table} whose rows can be locked")
@@ -300,12 +321,14 @@ class SqliteBranch:
         text = primary.text(stored if stored is not None else as_stored(self.live_connection(), primary, key))
         if text is None:
             raise ValueError(f"the primary key of {known.name} cannot be NULL")
-        lock = RowLock(known.name, primary.name, text)
+        self._request(RowLock(known.name, primary.name, text), mode)
+
+    def _request(self, lock: RowLock, mode: Mode) -> None:
         try:
-            self._locks.refuse_held(lock, Mode.SHARE)
+            self._locks.refuse_held(lock, mode)
         except LockConflict as error:
             raise Blocked(error.table, holder=error.holder) from error
-        self._wanted.modes.setdefault(lock, Mode.SHARE)
+        self._wanted.modes[lock] = max(mode, self._wanted.modes.get(lock, mode))
 
     def require_all_run(self) -> None:
         """Raises `Refuse` if some statements were not executed, so that partial work is not mistaken for success."""

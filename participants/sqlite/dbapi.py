@@ -13,6 +13,8 @@ from weakref import WeakKeyDictionary
 
 import apsw
 
+from .for_update import KEY_PREFIX, lock_rows
+
 if TYPE_CHECKING:
     from .branch import SqliteBranch
 
@@ -83,6 +85,7 @@ class Cursor:
             self._rows.extend(branch.execute_traced(sql, _adapted(parameters), self._describe))
             db = branch.live_connection()
             self.rowcount, self.lastrowid = db.changes() if self._writes else -1, db.last_insert_rowid()
+            self._lock_marked_rows()
         return self
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> Self:
@@ -108,6 +111,13 @@ class Cursor:
     def close(self) -> None:
         """Discards the remaining rows."""
         self._rows.clear()
+
+    def _lock_marked_rows(self) -> None:
+        """Takes the locks that an ORM has requested through extra columns, and hides those columns."""
+        if self.description and self.description[-1][0].startswith(KEY_PREFIX):
+            width = lock_rows(self.connection.branch, [column[0] for column in self.description], self._rows)
+            self.description, self.declared_types = self.description[:width], self.declared_types[:width]
+            self._rows = deque(row[:width] for row in self._rows)
 
     def _describe(self, cursor: apsw.Cursor, _sql: str, _parameters: object) -> bool:
         """Called before a statement runs. Afterwards, apsw cannot describe a result that has no rows."""

@@ -8,7 +8,7 @@ There are four modes, like PostgreSQL's row locks, so that an order can refer to
 
     key_share   the row's key must not change; taken on the parents of new rows
     share       the row must not change; requested by a branch that bases a decision on the row
-    update      columns outside the key change
+    update      columns outside the key change, or a branch has read the row for update
     exclusive   the row is inserted or deleted, or its key changes
 
 A lock covers a key (see `schema.py`), even one that no row has. That prevents two branches from inserting the same row.

@@ -21,6 +21,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, IntegrityError, connections, models, router, transaction
 from django.db.backends.signals import connection_created
 from django.db.models import F
+from django.utils import timezone
 from django.utils.decorators import method_decorator
 
 from outlast import Saga, SyncClient, outside_branch
@@ -34,6 +35,7 @@ from outlast.participants.operations import Refuse
 from outlast.participants.postgres import PreparedSettings
 from outlast.participants.postgres.dsn import address_of
 from outlast.participants.sqlite import SqliteSettings
+from outlast.participants.sqlite.for_update import warn_of_unlocked_rows
 from outlast.testing import local_cluster, rehearse, trial
 from tests.support.django_orm import SERVERS, add_alias, new_database, shop, shop_database
 from tests.support.django_orm_process import POINTS
@@ -468,6 +470,56 @@ async def test_a_locked_row_is_a_retryable_refusal(box):
     await box.send(Abort, holder)
     assert refusal.reason.startswith("locked")
     assert isinstance(await box.step(take), Done)
+
+
+LOCKING_QUERIES = {
+    "model": lambda shows, _: shows(nowait=True).get(id=1).free,
+    "without the key": lambda shows, _: shows(nowait=True).order_by("free", "id").values_list("free")[0][0],
+    "exists": lambda shows, _: shows(nowait=True).filter(id=1).exists() and 5,
+    "joined": lambda _, tickets: tickets(nowait=True).select_related("show").get().show.free,
+    "of": lambda _, tickets: tickets(nowait=True, of=["show"]).select_related("show").get().show.free,
+}
+
+
+@on("postgres", "sqlite")
+@pytest.mark.parametrize("query", LOCKING_QUERIES)
+async def test_select_for_update_locks_a_row_that_does_not_change(box, query):
+    @box.operation
+    def hold(branch) -> int:
+        return LOCKING_QUERIES[query](box.shows.select_for_update, box.tickets.select_for_update)
+
+    @box.operation
+    def probe(branch, show: int) -> None:
+        box.shows.select_for_update(nowait=True).get(id=show)
+
+    box.database.call(lambda: box.tickets.create(show_id=1, order="a"))
+    holder = box.gid()
+    vote = await box.send(Prepare, holder, hold)
+    rival, other_row = await box.send(Prepare, box.gid(), probe, show=1), await box.step(probe, show=2)
+    await box.send(Commit, holder)
+    assert (type(vote), vote.result) == (Prepared, b"5")
+    assert (rival.reason[:6], rival.retryable, type(other_row)) == ("locked", True, Done)
+    assert isinstance(await box.step(probe, show=1), Done)
+
+
+@on("sqlite")
+async def test_a_query_that_cannot_lock_keeps_its_result_and_warns(box, caplog):
+    def look(branch) -> list[int]:
+        return list(box.shows.select_for_update().values_list("free", flat=True).distinct())
+
+    warn_of_unlocked_rows.cache_clear()
+    assert (await box.step(look)).result == b"[5]"
+    assert "may not lock its rows of orm_shop_show" in caplog.text
+
+
+@on("postgres", "sqlite")
+async def test_the_time_zone_of_one_call_does_not_reach_the_next(box):
+    def travel(branch) -> bool:
+        was_there = timezone.get_current_timezone_name() == "Asia/Tokyo"
+        timezone.activate("Asia/Tokyo")
+        return was_there
+
+    assert [(await box.step(travel)).result for _ in range(2)] == [b"false", b"false"]
 
 
 @on("mariadb", "mysql")

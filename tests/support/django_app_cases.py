@@ -9,7 +9,7 @@ import pytest
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
-from django.db import DatabaseError, connection, connections, transaction
+from django.db import DatabaseError, OperationalError, connection, connections, transaction
 from django.db.models.signals import post_save
 from django.test import TestCase, TransactionTestCase
 
@@ -242,6 +242,9 @@ def test_a_branch_that_a_killed_test_run_left_prepared_is_rolled_back(booking):
     with connection.cursor() as cursor:
         for statement in statements:
             cursor.execute(statement)
+    if ON_SQLITE:
+        with pytest.raises(OperationalError, match="locked by a prepared"):  # an IntegrityError suggests a duplicate
+            Show.objects.update(free_seats=0)
     with local_cluster():
         client.submit([book.call(order="b1", show="hamlet", count=1)], wait="ended", or_raise=True)
     assert Show.objects.get().free_seats == 4

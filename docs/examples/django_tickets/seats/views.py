@@ -5,6 +5,7 @@ from django.views.decorators.http import require_POST
 
 from billing.services import ask, charge
 from outlast import OutcomeUnknown, Saga, TransactionAborted
+from outlast.coordinator.client import KeyReused
 from outlast.django import client
 from seats.services import book
 
@@ -34,6 +35,8 @@ def place_order(request):
         if error.tries_left:  # a temporary failure, such as a lock conflict
             return JsonResponse({"error": "busy: repeat the request"}, status=503)
         return JsonResponse({"error": error.reason}, status=409)
+    except KeyReused:
+        return JsonResponse({"error": "this order number was already used for a different order"}, status=409)
     except OutcomeUnknown:
         return JsonResponse({"error": "the outcome is not known yet: repeat the request"}, status=503)
 
