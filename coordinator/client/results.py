@@ -179,6 +179,8 @@ class TransactionResult:
         Raises `TransactionAborted`, or `LookupError` if the transaction is undecided, the step has not finished, or
         the result is no longer retained.
         """
+        if isinstance(cast("object", call), str):
+            raise TypeError(f"result() takes a typed call or step; to use a name, write .branch({call!r}).result")
         name = (call.name or call.participant) if isinstance(call, TypedBranch) else call.name
         branch = self.raise_for_abort().branch(name)
         is_unnamed_step = self.protocol == "saga" and isinstance(call, TypedBranch) and call.name is None

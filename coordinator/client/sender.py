@@ -102,7 +102,7 @@ class Sender:
         self._headers = {"User-Agent": USER_AGENT}
         if token is not None:
             if not token or not token.isascii() or not token.isprintable() or " " in token:
-                raise ValueError("a token must be printable ASCII without spaces")
+                raise ValueError("a token must be printable ASCII without spaces or line breaks; strip() a file's text")
             self._headers["Authorization"] = f"Bearer {token}"
         if (certificate is None) != (key is None):
             raise ValueError("certificate and key must be given together")

@@ -198,6 +198,13 @@ class Runner:
             result = await operation()
             branch.end()
             if branch.failure is not None:
+                _log.info(
+                    "the operation of branch %s of %s continued after an error, but a %s participant cannot roll "
+                    "back only part of a branch, so the whole branch is refused",
+                    key.branch,
+                    key.gid,
+                    branch.flavor.name,
+                )
                 raise operation_failed(branch.failure, key)
             if session.closed:
                 raise Refuse("connection_lost", retryable=True)
