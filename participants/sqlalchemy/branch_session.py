@@ -1,5 +1,6 @@
 """The session class of `branch.session()`, which reports its commits, rollbacks and closing to its `SessionBlock`."""
 
+import sys
 from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -36,9 +37,14 @@ class BranchSession(Session):
 
     def rollback(self) -> None:
         """Also undoes events and direct statements when the session itself has done nothing yet."""
-        if not self.in_transaction():
-            self.block.wait(self.block.rollback())
-        super().rollback()
+        block = self.block
+        block.may_be_cleanup = not block.ending and sys.exception() is None and not self._has_unflushed_changes()
+        try:
+            if not self.in_transaction():
+                block.wait(block.rollback())
+            super().rollback()
+        finally:
+            block.may_be_cleanup = False
 
     def close(self) -> None:
         """Closes the session, and reports the work that this discards."""

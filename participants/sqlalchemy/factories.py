@@ -24,7 +24,7 @@ def make_session(factory: Any, bind: Connection, block: SessionBlock) -> BranchS
 
 
 def make_async_session(factory: Any, bind: "AsyncConnection", block: SessionBlock) -> "AsyncSession":
-    """The session of an async function. Raises `TypeError` for an unsuitable factory."""
+    """The session of an async function. Call it in a greenlet. Raises `TypeError` for an unsuitable factory."""
     from sqlalchemy.ext.asyncio import AsyncSession  # needs greenlet, which SQLite does not
 
     assert bind.sync_connection is not None, "it has been started"
@@ -62,10 +62,24 @@ def _class_and_options(factory: Any, base: type, wanted: str) -> tuple[Any, dict
 def _options_for(bind: Connection, options: dict[str, Any]) -> dict[str, Any]:
     """The factory's options without its engine. Gives `bind` the engine's schema names, which select the tables."""
     engine = options.pop("bind", None)
-    if engine is not None and (schemas := engine.get_execution_options().get("schema_translate_map")):
-        bind.execution_options(schema_translate_map=schemas)
+    if engine is not None:
+        _require_isolation_of(engine, bind)
+        if schemas := engine.get_execution_options().get("schema_translate_map"):
+            bind.execution_options(schema_translate_map=schemas)
     # The participant prepares the transaction, and the block commits even if the application has begun nothing.
     return options | {"twophase": False, "autobegin": True}
+
+
+def _require_isolation_of(engine: Any, bind: Connection) -> None:
+    """Raises `ValueError` if the branch is less isolated than `engine`, whose users would silently lose updates."""
+    default = engine.dialect._on_connect_isolation_level  # noqa: SLF001  # the public accessor needs a connection
+    level = (engine.get_execution_options().get("isolation_level") or default or "").upper().replace("_", " ")
+    if level in ("REPEATABLE READ", "SERIALIZABLE", "AUTOCOMMIT"):
+        dialect: Any = bind.dialect
+        try:
+            dialect.set_isolation_level(bind.connection.dbapi_connection, level)  # a branch's dialect only checks it
+        except ValueError as error:
+            raise ValueError(f"the sessionmaker's engine has isolation_level={level!r}, but {error}") from None
 
 
 @lru_cache(maxsize=128)

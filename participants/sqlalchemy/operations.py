@@ -74,7 +74,7 @@ async def session_on(connection: "AsyncpgConnection | AsyncmyConnection", factor
     """A session on a branch's connection. It is flushed at the end of the block."""
     block = connection.block
     async with connect(connection) as bind:
-        session = make_async_session(factory, bind, block)
+        session = await greenlet_spawn(make_async_session, factory, bind, block)
         await block.begin()
         try:
             yield session

@@ -6,6 +6,7 @@ when the block begins, in `begin()` and `begin_nested()`, and after each commit 
 """
 
 import re
+import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, Protocol
@@ -24,6 +25,10 @@ LOST_BY_CLOSE: Final = (
 _QUERY_UNDONE_BY_CLOSE: Final = (
     "closed a session after a query that locks rows or calls a function, which rolled back that query but kept the"
     " events: leave the closing to branch.session(), or call commit() or rollback() first"
+)
+_EVENT_LOST_BY_CLEANUP: Final = (
+    "published an event after session.commit() and then called session.rollback(), which discarded the event: publish"
+    " before the commit, or after the branch.session() block"
 )
 _LOST_AFTER_COMMIT: Final = (
     "rolled back a branch.session() block after a second session had committed on the block's connection, which also"
@@ -101,6 +106,7 @@ class SessionBlock:
         """The next commit or rollback is the last one, and needs no new savepoint."""
         self.settled = False
         """The session's current transaction has been committed or rolled back here."""
+        self._has_committed = False
         self.commit_skipped = False
         """The operation has called `session.commit()` without `await` since the last commit."""
         self.commit_lost = False
@@ -109,6 +115,8 @@ class SessionBlock:
         """Since the last commit, another session on the block's connection has called `commit()`, to no effect."""
         self.is_session_closing = False
         """The operation's own `session.close()` is running."""
+        self.may_be_cleanup = False
+        """The operation's own `session.rollback()` is running, without an exception or unflushed changes."""
         self.first_statement = 0
         """The position of the first statement in the session's transaction."""
         self.lost_by_close: str | None = None
@@ -145,6 +153,7 @@ class SessionBlock:
             self._forget_inner()
             await self._savepoints.release(self._start)
             self.settled, self.commit_skipped, self.second_session_committed = True, False, False
+            self._has_committed = True
             self.lost_by_close = None  # a subclass may commit in its close()
             await self.begin()
 
@@ -157,10 +166,20 @@ class SessionBlock:
             if self.guard.would_lose_writes(savepoint[1]):
                 self.lost_by_close = LOST_BY_CLOSE
         explicit, self._explicit = self._explicit, None
-        if explicit is None:
-            await self.undo()
-        else:
+        if explicit is not None:
             await self._return_to(explicit)
+            return
+        drops_events = savepoint is not None and self._drops_events_of_commit(savepoint[1])
+        await self.undo()
+        if drops_events:
+            self.guard.note_possible_loss(_EVENT_LOST_BY_CLEANUP, before=savepoint[1])
+
+    def _drops_events_of_commit(self, position: int) -> bool:
+        """Whether a rollback after a commit undoes only events, as the routine cleanup of a unit of work can."""
+        if not (self.may_be_cleanup and self._has_committed) or sys.exception() is not None:
+            return False
+        writes = [each for each in self.guard.undoable_writes(position) if each.is_certain]
+        return bool(writes) and all(each.is_event for each in writes)
 
     async def _end_read_only(self, savepoint: tuple[Any, int]) -> bool:
         """Ends the transaction of a closing session that has only read. Returns False if it needs a full rollback.

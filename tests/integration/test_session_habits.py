@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
-from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from outlast import Refuse
@@ -154,6 +154,40 @@ class TenantMaker(sessionmaker):
         return super().__call__(info={"tenant": 7}, **options)
 
 
+@on("postgres", "mariadb")
+@pytest.mark.parametrize(
+    "engine",
+    [
+        create_async_engine("postgresql+asyncpg://", isolation_level="SERIALIZABLE"),
+        create_async_engine("postgresql+asyncpg://").execution_options(isolation_level="repeatable_read"),
+    ],
+    ids=["argument", "execution option"],
+)
+async def test_a_stronger_isolation_level_of_the_engine_is_not_ignored(bench, caplog, engine):
+    def plain(branch):
+        with branch.session(sessionmaker(engine.sync_engine)) as session:
+            pay(session)
+
+    async def on_the_loop(branch):
+        async with branch.session(async_sessionmaker(engine)) as session:
+            await session.run_sync(pay)
+
+    for work in (plain, on_the_loop):
+        caplog.clear()
+        assert await run_as(bench, "operation", work) == "operation_failed"
+        assert "but branch.session() cannot raise the isolation level from READ COMMITTED" in caplog.text
+
+
+@on("postgres")
+async def test_the_branch_can_be_raised_to_the_isolation_level_of_the_engine(bench):
+    def work(branch):
+        branch.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        with branch.session(sessionmaker(create_engine("sqlite://", isolation_level="SERIALIZABLE"))) as session:
+            pay(session)
+
+    assert await committed(bench, work) == (1, 0)
+
+
 class Routing(Session):
     def get_bind(self, *_arguments, **_options):
         return create_engine("sqlite://")
@@ -284,3 +318,41 @@ async def test_closing_inside_a_nested_transaction_raises_an_alarm(bench, caplog
 
     assert await committed(bench, work) == (0, 0)
     assert "may have lost work" in caplog.text
+
+
+# ------------------------------------------------------------------------------------------------- rollbacks
+
+
+def publish_then_roll_back(session, branch, reason):
+    pay(session)
+    session.commit()
+    branch.publish("paid", "ann", {})
+    if reason == "unwanted change":
+        pay(session)
+    with suppress(LookupError):
+        try:
+            if reason == "exception":
+                raise LookupError
+        finally:
+            session.rollback()
+
+
+@on("sqlite", "postgres", "mariadb")
+@pytest.mark.parametrize("reason", ["cleanup", "exception", "unwanted change"])
+async def test_a_routine_rollback_that_discards_the_event_of_a_commit_is_reported(bench, caplog, reason):
+    def work(branch):
+        with branch.session() as session:
+            publish_then_roll_back(session, branch, reason)
+
+    assert await committed(bench, work) == (1, 0)
+    assert ("which discarded the event" in caplog.text) == (reason == "cleanup")
+
+
+@on("postgres", "mariadb")
+async def test_the_routine_rollback_of_an_async_session_is_reported_too(bench, caplog):
+    async def work(branch):
+        async with branch.session() as session:
+            await session.run_sync(publish_then_roll_back, branch, "cleanup")
+
+    assert await committed(bench, work) == (1, 0)
+    assert "which discarded the event" in caplog.text
