@@ -32,15 +32,19 @@ class _LockingCompiler(SQLCompiler):  # type: ignore[misc]  # Django has no type
         self._is_outermost = True
         return super().execute_sql(*arguments, **options)
 
-    def get_extra_select(self, order_by: Any, select: Any) -> Any:
-        columns, query = super().get_extra_select(order_by, select), self.query
-        if not query.select_for_update or query.explain_info:
-            return columns
-        merges_rows = query.distinct or query.group_by is not None or query.combinator
-        if self._is_outermost and not merges_rows and not self.qualify:
-            return [*columns, *self._key_columns()]
-        warn_of_unlocked_rows(query.get_meta().db_table)
-        return columns
+    def pre_sql_setup(self, *arguments: Any, **options: Any) -> Any:
+        # Not `get_extra_select`: Django would remove those columns itself, and miscounts with a composite key.
+        extra_columns, *clauses = super().pre_sql_setup(*arguments, **options)
+        query = self.query
+        if query.select_for_update and not query.explain_info:
+            merges_rows = query.distinct or query.group_by is not None or query.combinator
+            if self._is_outermost and not merges_rows and not self.qualify:
+                extra_columns = [*extra_columns, *self._key_columns()]
+            else:
+                warn_of_unlocked_rows(query.get_meta().db_table)
+            for table in query.extra_tables:
+                warn_of_unlocked_rows(table)
+        return extra_columns, *clauses
 
     def _key_columns(self) -> list[Any]:
         chosen, columns = self.get_select_for_update_of_arguments(), []

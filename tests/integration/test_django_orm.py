@@ -503,6 +503,22 @@ async def test_select_for_update_locks_a_row_that_does_not_change(box, query):
 
 
 @on("sqlite")
+async def test_select_for_update_returns_a_whole_composite_key(box):
+    class Pair(models.Model):
+        pk = models.CompositePrimaryKey("id", "free")
+        id = models.IntegerField()
+        free = models.IntegerField()
+
+        class Meta:
+            app_label, db_table, managed = "orm_shop", "orm_shop_show", False
+
+    def look(branch) -> list:
+        return list(Pair.objects.using(box.alias).select_for_update().filter(id=1).values_list("pk", flat=True))
+
+    assert (await box.step(look)).result == b"[[1,5]]"
+
+
+@on("sqlite")
 async def test_a_query_that_cannot_lock_keeps_its_result_and_warns(box, caplog):
     def look(branch) -> list[int]:
         return list(box.shows.select_for_update().values_list("free", flat=True).distinct())

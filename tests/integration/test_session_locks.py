@@ -114,6 +114,8 @@ async def test_a_direct_lock_refuses_even_a_query_whose_error_is_caught(sqlite_b
     ("statement", "result"),
     [
         (BALANCES.distinct(), b"[100]"),
+        (select(func.distinct(Account.balance)).with_for_update(), b"[100]"),
+        (BALANCES.prefix_with("DISTINCT"), b"[100]"),
         (select(func.sum(Account.balance)).with_for_update(), b"[300]"),
         (select(func.count()).select_from(LOCKING.subquery()), b"[3]"),
         (select(BALANCES.limit(1).scalar_subquery()), b"[100]"),

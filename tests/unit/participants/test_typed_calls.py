@@ -107,6 +107,8 @@ def test_a_result_and_its_fields_can_be_arguments_of_later_steps(client):
     text = plan.retry(invoice(order=order.result, price=order.result.items[0].unit_price))
     txn = client.submit(plan, wait="ended")
     assert (txn.result(order), txn.result(text)) == (ORDER, "2026 12345678901234567.89")
+    with pytest.raises(TypeError, match=r"write \.branch\('shop'\)\.result"):
+        txn.result("shop")
     with pytest.raises(LookupError, match="has several steps at shop"):
         txn.result(invoice(order=ORDER, price=ORDER.total))
 
