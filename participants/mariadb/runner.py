@@ -199,8 +199,8 @@ class Runner:
             branch.end()
             if branch.failure is not None:
                 _log.info(
-                    "the operation of branch %s of %s continued after an error, but a %s participant cannot roll "
-                    "back only part of a branch, so the whole branch is refused",
+                    "the operation of branch %s of %s continued after an error or a rollback, but a %s participant "
+                    "cannot roll back only part of a branch, so the whole branch is refused",
                     key.branch,
                     key.gid,
                     branch.flavor.name,

@@ -1,6 +1,5 @@
 """The session class of `branch.session()`, which reports its commits, rollbacks and closing to its `SessionBlock`."""
 
-import sys
 from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -38,7 +37,8 @@ class BranchSession(Session):
     def rollback(self) -> None:
         """Also undoes events and direct statements when the session itself has done nothing yet."""
         block = self.block
-        block.may_be_cleanup = not block.ending and sys.exception() is None and not self._has_unflushed_changes()
+        has_reason = block.ending or block.is_handling_exception() or self.in_nested_transaction()
+        block.may_be_cleanup = not has_reason and not self._has_unflushed_changes()
         try:
             if not self.in_transaction():
                 block.wait(block.rollback())

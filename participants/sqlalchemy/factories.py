@@ -63,7 +63,8 @@ def _options_for(bind: Connection, options: dict[str, Any]) -> dict[str, Any]:
     """The factory's options without its engine. Gives `bind` the engine's schema names, which select the tables."""
     engine = options.pop("bind", None)
     if engine is not None:
-        _require_isolation_of(engine, bind)
+        if "isolation_level" not in (options.get("execution_options") or ()):  # the session checks its own option
+            _require_isolation_of(engine, bind)
         if schemas := engine.get_execution_options().get("schema_translate_map"):
             bind.execution_options(schema_translate_map=schemas)
     # The participant prepares the transaction, and the block commits even if the application has begun nothing.
@@ -79,7 +80,10 @@ def _require_isolation_of(engine: Any, bind: Connection) -> None:
         try:
             dialect.set_isolation_level(bind.connection.dbapi_connection, level)  # a branch's dialect only checks it
         except ValueError as error:
-            raise ValueError(f"the sessionmaker's engine has isolation_level={level!r}, but {error}") from None
+            raise ValueError(
+                f"the sessionmaker's engine has isolation_level={level!r}, but {error}. "
+                "To accept the branch's level, pass a sessionmaker whose engine has no isolation_level"
+            ) from None
 
 
 @lru_cache(maxsize=128)

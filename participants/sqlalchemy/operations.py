@@ -105,7 +105,7 @@ class AsyncpgConnection:
     """Stands in for the connection of a `PostgresBranch`, and for that connection's transaction object."""
 
     url, database = "postgresql+asyncpg://", None
-    isolation_advice = 'begin the operation with `await branch.execute("SET TRANSACTION ISOLATION LEVEL {level}")`'
+    isolation_advice = 'make `branch.execute("SET TRANSACTION ISOLATION LEVEL {level}")` the first statement'
     # Codecs would also change what `branch.fetch` returns, so `json_values` decodes JSON instead.
     set_type_codec = close = staticmethod(_nothing)
     terminate = failed = staticmethod(_ignore)

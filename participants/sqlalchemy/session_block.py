@@ -28,7 +28,8 @@ _QUERY_UNDONE_BY_CLOSE: Final = (
 )
 _EVENT_LOST_BY_CLEANUP: Final = (
     "published an event after session.commit() and then called session.rollback(), which discarded the event: publish"
-    " before the commit, or after the branch.session() block"
+    " before the commit, or after the branch.session() block. To discard an event on purpose, call session.begin()"
+    " before you publish it"
 )
 _LOST_AFTER_COMMIT: Final = (
     "rolled back a branch.session() block after a second session had committed on the block's connection, which also"
@@ -116,7 +117,7 @@ class SessionBlock:
         self.is_session_closing = False
         """The operation's own `session.close()` is running."""
         self.may_be_cleanup = False
-        """The operation's own `session.rollback()` is running, without an exception or unflushed changes."""
+        """The operation's own `session.rollback()` is running, and has no evident reason, such as an exception."""
         self.first_statement = 0
         """The position of the first statement in the session's transaction."""
         self.lost_by_close: str | None = None
@@ -124,6 +125,11 @@ class SessionBlock:
         self.wait: Callable[[Coroutine[Any, Any, Any]], Any] = await_only
         """Runs one of these coroutines for the session, whose code is synchronous."""
         self.is_closed = False
+        self._outer_exception = sys.exception()
+
+    def is_handling_exception(self) -> bool:
+        """Whether the caller is handling an exception that was raised inside the block."""
+        return sys.exception() is not None and sys.exception() is not self._outer_exception
 
     def leave(self) -> None:
         """Call this when the block's body has ended, before the last commit or rollback."""
@@ -176,7 +182,7 @@ class SessionBlock:
 
     def _drops_events_of_commit(self, position: int) -> bool:
         """Whether a rollback after a commit undoes only events, as the routine cleanup of a unit of work can."""
-        if not (self.may_be_cleanup and self._has_committed) or sys.exception() is not None:
+        if not (self.may_be_cleanup and self._has_committed) or self.is_handling_exception():
             return False
         writes = [each for each in self.guard.undoable_writes(position) if each.is_certain]
         return bool(writes) and all(each.is_event for each in writes)

@@ -188,6 +188,17 @@ async def test_the_branch_can_be_raised_to_the_isolation_level_of_the_engine(ben
     assert await committed(bench, work) == (1, 0)
 
 
+@on("postgres")
+async def test_a_sessionmaker_can_override_the_isolation_level_of_its_engine(bench):
+    engine = create_engine("sqlite://", isolation_level="SERIALIZABLE")
+
+    def work(branch):
+        with branch.session(sessionmaker(engine, execution_options={"isolation_level": "READ COMMITTED"})) as session:
+            pay(session)
+
+    assert await committed(bench, work) == (1, 0)
+
+
 class Routing(Session):
     def get_bind(self, *_arguments, **_options):
         return create_engine("sqlite://")
@@ -346,6 +357,19 @@ async def test_a_routine_rollback_that_discards_the_event_of_a_commit_is_reporte
 
     assert await committed(bench, work) == (1, 0)
     assert ("which discarded the event" in caplog.text) == (reason == "cleanup")
+
+
+@on("sqlite", "postgres")
+async def test_an_exception_from_before_the_block_does_not_explain_the_rollback(bench, caplog):
+    def work(branch):
+        try:
+            int("not a number")
+        except ValueError:
+            with branch.session() as session:
+                publish_then_roll_back(session, branch, "cleanup")
+
+    assert await committed(bench, work) == (1, 0)
+    assert "which discarded the event" in caplog.text
 
 
 @on("postgres", "mariadb")
