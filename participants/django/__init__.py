@@ -13,6 +13,7 @@ sqlite_locks   makes `select_for_update` lock rows on SQLite, and reports locked
 async_bridge   carries the statements of an async function from Django's thread to the event loop
 atomic_blocks  notices when an `atomic` block rolls back the work of another task
 atomic_decorator  keeps `@transaction.atomic` from rolling back a whole function unnoticed
+default_atomic  notices an `atomic` block that rolls back nothing, because it lacks `using`
 left_work      waits for the tasks that a function leaves, and notices a missing `await`
 query_caches   defers the work of django-cachalot and django-cacheops until the commit
 tenants        runs commit hooks as the tenant of django-tenants that they belong to

@@ -20,6 +20,7 @@ from ..calls.outcomes import Refuse
 from .async_bridge import Bridge
 from .atomic_blocks import note_commit_hook, watch_atomic_blocks
 from .atomic_decorator import StrictAtomic
+from .default_atomic import DefaultAtomicWatch
 from .driver import Driver
 from .query_caches import CacheScope, full_invalidations, is_cache_hook
 from .tenants import UsedTenants, as_tenant, tenant_of
@@ -57,6 +58,7 @@ class Loan:
         self._driver: Driver | None = None
         self._own: Any = None
         self._caches: CacheScope | None = None
+        self._default_atomic: DefaultAtomicWatch | None = None
         self._tenants = UsedTenants()
 
     def begin(self) -> None:
@@ -76,6 +78,8 @@ class Loan:
         self._own, connections[self._alias] = own, wrapper
         if self._alias != DEFAULT_DB_ALIAS:
             connections[DEFAULT_DB_ALIAS].on_commit = self._on_default_commit
+            self._default_atomic = DefaultAtomicWatch(self._alias, driver.pending)
+            wrapper.execute_wrappers.append(self._default_atomic)
         self._caches = CacheScope(self._alias, reads_shared_cache=False)
         if tenant_of(wrapper) is not None:
             wrapper.execute_wrappers.append(self._tenants)
@@ -99,6 +103,8 @@ class Loan:
             ) from wrapper.rollback_exc
         if wrapper.savepoint_ids:
             raise Refuse("not_entered: the function entered an atomic() block and did not leave it")
+        if self._default_atomic is not None:
+            self._default_atomic.finish()
         self._caches.close()
         # The invalidations come first, so that the application's hooks read the new rows.
         hooks = [

@@ -27,6 +27,7 @@ from django.utils.decorators import method_decorator
 from outlast import Saga, SyncClient, outside_branch
 from outlast.cluster.local.ports import free_ports
 from outlast.coordinator.protocol.messages import Abort, Acked, Commit, Do, Done, Prepare, Prepared, Refused, Undo
+from outlast.participants.calls.running import recorded_alarms
 from outlast.participants.django.service import Service
 from outlast.participants.manager import Envelope, Stamp
 from outlast.participants.mariadb.dsn import Address
@@ -140,6 +141,19 @@ async def box(database, monkeypatch):
     yield box
     for manager in box.managers:
         await manager.close()
+
+
+@contextlib.contextmanager
+def default_in_memory():
+    """Gives a running operation a `default` database, which the settings of these tests lack."""
+    own = connections["default"]
+    other = type(connections)({"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})["default"]
+    other.on_commit, connections["default"] = own.on_commit, other
+    try:
+        yield
+    finally:
+        connections["default"] = own
+        other.connection.close()
 
 
 def alarms(caplog):
@@ -720,22 +734,38 @@ async def test_a_hook_inside_blocks_on_two_databases_needs_both_to_commit(box, r
     ran, last = [], threading.Event()
 
     def book(branch) -> None:
-        own = connections["default"]
-        other = type(connections[box.alias])({**connections.settings[box.alias], "NAME": ":memory:"}, "default")
-        other.on_commit, connections["default"] = own.on_commit, other
-        try:
-            with transaction.atomic(), transaction.atomic(box.alias):
-                transaction.on_commit(lambda: ran.append("hook"))
-                transaction.set_rollback(rolled_back == "default")
-                transaction.set_rollback(rolled_back == "service", box.alias)
-        finally:
-            connections["default"] = own
-            other.connection.close()
+        with default_in_memory(), transaction.atomic(), transaction.atomic(box.alias):
+            transaction.on_commit(lambda: ran.append("hook"))
+            transaction.set_rollback(rolled_back == "default")
+            transaction.set_rollback(rolled_back == "service", box.alias)
         transaction.on_commit(last.set)
 
     assert isinstance(await box.step(book), Done)
     assert await asyncio.to_thread(last.wait, PATIENCE_S)
     assert ran == ([] if rolled_back else ["hook"])
+
+
+@on(*SERVERS)
+@pytest.mark.parametrize(
+    ("rolled_back", "orders", "is_reported"),
+    [([], ["a"], False), (["default"], ["a"], True), (["default", "service"], [], False)],
+)
+async def test_a_rollback_without_using_causes_an_alarm(box, rolled_back, orders, is_reported):
+    def book(branch) -> None:
+        with default_in_memory(), transaction.atomic(box.alias):
+            with transaction.atomic():
+                box.tickets.filter(order="none").update(show_id=2)
+                box.tickets.count()
+                transaction.set_rollback(True)
+            with transaction.atomic():
+                box.tickets.create(id=1, show_id=1, order="a")
+                transaction.set_rollback("default" in rolled_back)
+            transaction.set_rollback("service" in rolled_back, box.alias)
+
+    with recorded_alarms() as reported:
+        assert isinstance(await box.step(book), Done)
+    assert box.orders() == orders
+    assert [f"pass using={box.alias!r}" in each for each in reported] == ([True] if is_reported else [])
 
 
 @on("mariadb")
