@@ -36,7 +36,7 @@ class SqlAlchemy:
         self._options = options
         self.goes_on = isinstance(source, AsyncSession | async_scoped_session)
         if isinstance(source, AsyncEngine):
-            source = async_sessionmaker(source)
+            source = async_sessionmaker(source, expire_on_commit=False)
         self.connection: AsyncSession = source if isinstance(source, AsyncSession) else source()
         self._joined = JoinedSession(self.connection.sync_session, is_borrowed=self.goes_on, maker="async_sessionmaker")
         self._engine = self._joined.engine

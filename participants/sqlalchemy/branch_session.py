@@ -4,7 +4,8 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy import event, inspect
+from sqlalchemy import Connection, event, inspect
+from sqlalchemy.exc import ResourceClosedError
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
 from .readded import ReaddedObjects
@@ -53,6 +54,15 @@ class BranchSession(Session):
     def reset(self) -> None:
         """SQLAlchemy's other way to close a session."""
         self._close_with(super().reset)
+
+    def _connection_for_bind(self, *arguments: Any, **options: Any) -> Connection:
+        """Replaces SQLAlchemy's "This Connection is closed". Every statement and flush calls this method."""
+        if isinstance(self.bind, Connection) and self.bind.closed:
+            raise ResourceClosedError(
+                "this session is closed, because its branch.session() block has ended: move this code into the block, "
+                "or open another block"
+            )
+        return super()._connection_for_bind(*arguments, **options)
 
     def _close_with(self, close: Callable[[], None]) -> None:
         self.note_discarded_changes()

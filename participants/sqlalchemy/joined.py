@@ -31,6 +31,7 @@ from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.orm.collections import collection_adapter
 
 from .lost_savepoints import report_lost_savepoints
+from .unexpired import note_skipped_expiry
 
 
 class JoinedSession:
@@ -119,8 +120,12 @@ class JoinedSession:
 
     def _committed_by_application(self, session: Session) -> None:
         self._changes.record()
-        if self._expires and not session.in_nested_transaction():
+        if session.in_nested_transaction():
+            return
+        if self._expires:
             self._changes.expire()  # SQLAlchemy's own expiry would drop the values that an abort has to restore
+        elif self._settings["expire_on_commit"]:
+            note_skipped_expiry(session)
 
     def keep(self) -> None:
         """Flushes and releases the session's savepoint, so that closing the session loses nothing."""
@@ -168,6 +173,8 @@ class JoinedSession:
                 self._changes.detach_deleted()
                 if may_expire and self._is_borrowed:
                     self.session.expire_all()
+                elif self._is_borrowed:
+                    note_skipped_expiry(self.session)
             self._close()
 
     def undo(self) -> None:

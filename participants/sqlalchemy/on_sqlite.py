@@ -1,5 +1,6 @@
 """Implements `branch.session()` on SQLite, with SQLAlchemy's dialect for the `sqlite3` module."""
 
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -15,6 +16,8 @@ from outlast.coordinator.client.coroutines import run_now
 from .session_block import NESTED, SessionBlock
 from .sqlite_locks import LockingCompiler
 from .sync_sessions import session_in
+
+_log = logging.getLogger(__name__)
 
 _lent: ContextVar["_Connection"] = ContextVar("lent")
 """The object that the engine receives when it opens a connection."""
@@ -39,7 +42,7 @@ def _engine() -> Engine:
     # An operation cannot run the PRAGMA that the dialect uses, and has the database to itself in any case.
     vars(engine.dialect).update(
         get_isolation_level=lambda _connection: "SERIALIZABLE",
-        set_isolation_level=_reject_autocommit,
+        set_isolation_level=_check_isolation,
         reset_isolation_level=lambda _connection: None,
         do_execute=_execute,
         statement_compiler=LockingCompiler,
@@ -47,9 +50,21 @@ def _engine() -> Engine:
     return engine
 
 
-def _reject_autocommit(_connection: object, wanted: str) -> None:
+def _check_isolation(_connection: object, wanted: str) -> None:
     if wanted == "AUTOCOMMIT":
         raise ValueError("branch.session() cannot use AUTOCOMMIT: its work commits or aborts with the branch")
+    if wanted == "SERIALIZABLE":
+        _warn_of_write_skew()
+
+
+@cache
+def _warn_of_write_skew() -> None:
+    """Not an error, because this is SQLite's default level, and a saga step does provide it."""
+    _log.warning(
+        "a branch.session() asks for SERIALIZABLE, but a two-phase commit on SQLite does not protect the rows that it "
+        "only reads: they can change before the branch commits. Lock them with with_for_update(). This warning is "
+        "logged only once; to turn it off, remove the isolation_level option"
+    )
 
 
 def _execute(cursor: Any, sql: str, parameters: Any, context: Any = None) -> None:

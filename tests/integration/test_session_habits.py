@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from outlast import Refuse
 from outlast.participants.calls import running
+from outlast.participants.sqlalchemy import on_sqlite
 from tests.support.accounts import Account
 from tests.support.mariadb_bench import bench as mariadb_bench
 from tests.support.postgres_bench import bench as postgres_bench
@@ -380,3 +381,28 @@ async def test_the_routine_rollback_of_an_async_session_is_reported_too(bench, c
 
     assert await committed(bench, work) == (1, 0)
     assert "which discarded the event" in caplog.text
+
+
+@on("sqlite")
+@pytest.mark.parametrize(("level", "warnings"), [(None, 0), ("SERIALIZABLE", 1)])
+async def test_sqlite_warns_that_it_is_not_serializable(bench, caplog, level, warnings):
+    on_sqlite._warn_of_write_skew.cache_clear()
+
+    def work(branch):
+        for _ in range(2):
+            with branch.session(sessionmaker(create_engine("sqlite://", isolation_level=level))) as session:
+                pay(session)
+
+    assert await committed(bench, work) == (2, 0)
+    assert caplog.text.count("asks for SERIALIZABLE") == warnings
+
+
+@on("sqlite", "postgres", "mariadb")
+async def test_a_session_that_is_used_after_its_block_says_so(bench, caplog):
+    def work(branch):
+        with branch.session() as session:
+            pass
+        pay(session)
+
+    assert await run_as(bench, "operation", work) == "operation_failed"
+    assert "its branch.session() block has ended" in caplog.text

@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from outlast.coordinator.client import Client, HooksPending, OutcomeUnknown, TransactionAborted
 from outlast.coordinator.client.adapters import source_of
+from outlast.participants.sqlalchemy import unexpired
 from tests.support.accounts import Account, address_of
 from tests.support.application_contract import Bank, Gate, client, gate, outlive_the_abort, served
 from tests.support.mariadb_bank import bank as mariadb_bank
@@ -446,3 +447,30 @@ async def test_the_settings_of_a_begin_listener_survive_a_rollback(bank, client,
         assert await tenant_after_rollback(session) == "acme"
     async with client.transaction() as tx, tx.enlist("bank", engine) as session:
         assert await tenant_after_rollback(session) == "acme"
+
+
+@pytest.mark.parametrize("bank", ["postgres"], indirect=True)
+@pytest.mark.parametrize("commits_in_block", [False, True])
+@pytest.mark.parametrize("remedy", [None, "refresh", "expire", "populate", "accept"])
+async def test_an_update_of_an_unexpired_object_is_reported(client, engine, caplog, commits_in_block, remedy):
+    unexpired._reported.clear()
+
+    async def pay_again():
+        if remedy == "refresh":
+            await session.refresh(ann, ["balance"])
+        elif remedy == "expire":
+            session.expire_all()
+        (await session.get_one(Account, "ann", populate_existing=remedy == "populate")).balance -= 1
+
+    async with AsyncSession(engine, expire_on_commit=remedy != "accept") as session:
+        async with client.transaction(wait="ended") as tx, tx.enlist("bank", session):
+            ann = await session.get_one(Account, "ann")
+            await session.execute(text("UPDATE account SET balance = 50 WHERE name = 'ann'"))
+            if commits_in_block:
+                await session.commit()
+                await pay_again()
+        if not commits_in_block:
+            async with client.transaction(wait="ended") as tx, tx.enlist("bank", session):
+                await pay_again()
+        assert ann.balance == (99 if remedy in (None, "accept") else 49)
+    assert caplog.text.count("Account.balance was assigned, but has not been reloaded") == (remedy is None)
