@@ -213,6 +213,11 @@ _LOST_ANSWERS: Final = (
     "`outlast tx resolve` on a saga since then, the cluster may repeat your manual work, so check the data"
 )
 
+_REPEATED_EVENTS: Final = (
+    "events that were handled just before the cluster was lost may be delivered again. If your services publish "
+    "events, check their subscribers' data for duplicates"
+)
+
 _ONE_SIDED: Final = (
     "warning: transactions may now abort although {name} has done its part, or commit although {name} has undone its "
     "part. Some transactions may be known only to {name}, so audit your data for the whole time since the backup. A "
@@ -280,6 +285,7 @@ async def _restore(arguments: argparse.Namespace, caller: Caller, header: CopyHe
     complain(_LOST_REGISTRATIONS.format(made_at=_made_at(header)), OK)
     complain(_LOST_KEYS, OK)
     complain(_LOST_ANSWERS, OK)
+    complain(_REPEATED_EVENTS, OK)
     found = await await_reconciliation(caller, min(arguments.wait, _QUIET_S))
     if found["open"] and arguments.wait > _QUIET_S:
         if found["waiting_for"]:
@@ -393,7 +399,7 @@ def warn_of_doubtful_data(found: dict[str, Any]) -> None:
 
 def status_lines(found: dict[str, Any]) -> Iterator[str]:
     """Describe the progress of the reconciliation."""
-    outcomes = {"forgotten": "with an unknown outcome"}
+    outcomes = {"forgotten": "already ended (outcome unknown)"}
     settled = ", ".join(f"{count} {outcomes.get(what, what)}" for what, count in found["settled"].items())
     if found["awaits_copy"]:
         yield "this cluster is waiting for a backup to be restored: outlast restore FILE"

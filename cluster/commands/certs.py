@@ -207,6 +207,7 @@ def _issue(
     if makes:
         nodes = [_wanted(CertificateKind.NODE, text) for text in arguments.node]
         _write_settings(folder / "node.toml", authority.cluster, nodes, has_roles=has_roles)
+        _warn_of_shared_addresses(nodes)
     elif (folder / "node.toml").exists():
         _add_rows(folder / "node.toml", [_wanted(CertificateKind.NODE, text) for text in arguments.add_node])
     for name in (
@@ -237,6 +238,17 @@ def _write_settings(file: Path, cluster: str, nodes: Sequence[Wanted], *, has_ro
         else "",
     )
     make_file(file, settings + "".join(map(_row, nodes)))
+
+
+def _warn_of_shared_addresses(nodes: Sequence[Wanted]) -> None:
+    """Not an error, because the certificates are valid for nodes that share a machine."""
+    hosts = [node.hosts[0].lower() for node in nodes]
+    if names := [node.name for node in nodes if hosts.count(node.hosts[0].lower()) > 1]:
+        complain(
+            f"warning: these nodes have the same address as another node: {', '.join(names)}. Before you start them, "
+            "give each one its own host or its own ports in node.toml",
+            OK,
+        )
 
 
 def _add_rows(file: Path, nodes: Sequence[Wanted]) -> None:

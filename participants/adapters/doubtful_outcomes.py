@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from inspect import getattr_static
+from numbers import Number
 from typing import Final
 
 import msgspec
@@ -66,7 +67,7 @@ def looks_like_no_match(found: object) -> bool:
     if isinstance(found, list | tuple):
         return all(each is None for each in found)
     # The truth of other objects is not tested, because that can run a query.
-    return isinstance(found, int | str | bytes | dict | set | frozenset) and not found
+    return isinstance(found, Number | str | bytes | dict | set | frozenset) and not found
 
 
 def contains_bytes(result: object) -> bool:

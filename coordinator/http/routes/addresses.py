@@ -38,7 +38,8 @@ _LINK_ERRORS: Final = {
     'step, or {"refused": "REASON"} to refuse it',
     "misplaced_field": 'send the refusal in the body, as {"refused": "REASON"}, not in the query string',
     "invalid_note": 'refused must be a short text that gives the reason, as in {"refused": "REASON"}',
-    "not_open": "this step is not waiting for an answer",
+    "not_open": "this step is not waiting for an answer: it has already been answered, has been cancelled, or has not "
+    "begun; nothing was done",
     "not_refusable": "this step can be completed, but not refused",
 }
 """Explanations for the holder of a link, by error code. They are fixed, so that they reveal nothing of the saga."""
@@ -154,7 +155,7 @@ def _transaction_path(request: Request) -> str:
 
 
 def _state_of(txn: Mapping[str, Any], step: Mapping[str, Any]) -> str:
-    """`open`, `answered`, or `closed` if the step was cancelled or timed out, or its answer is no longer known."""
+    """`open`, `answered`, or `closed` if the step was cancelled or timed out, or the saga has dropped its result."""
     was_refused = (txn["reason"] or "").startswith(f"{step['branch']} refused: ")
     if step["state"] == "done" or "result" in step or was_refused:
         return "answered"

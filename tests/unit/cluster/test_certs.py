@@ -190,6 +190,12 @@ def test_the_command_creates_certificates_and_explains_where_to_copy_them(
     assert (folder / "node.toml").read_text().count('id = "n3"\napi = "host3:7001"') == 1
 
 
+@pytest.mark.parametrize(("host", "warns"), [("HOST1", True), ("host2,host1", False)])
+def test_the_command_warns_of_nodes_with_the_same_address(capsys, tmp_path, host, warns):
+    assert main(["certs", str(tmp_path), "--cluster", "shop", "--node", "n1=host1", "--node", f"n2={host}"]) == 0
+    assert ("the same address as another node: n1, n2" in capsys.readouterr().err) == warns
+
+
 def test_the_command_writes_one_configuration_for_all_nodes(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

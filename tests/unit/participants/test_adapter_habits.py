@@ -5,6 +5,7 @@ import functools
 import socket
 import urllib.request
 from contextlib import closing
+from decimal import Decimal
 from http.client import HTTPException
 from types import SimpleNamespace
 from urllib.error import HTTPError
@@ -63,7 +64,9 @@ class RefusingOnTimeout(Searching):
             raise Refuse("provider_timeout", retryable=self.retryable) from error
 
 
-@pytest.mark.parametrize("found", [0, {}, set(), "", [None, None], iter(())], ids=lambda value: type(value).__name__)
+@pytest.mark.parametrize(
+    "found", [0, 0.0, Decimal(0), {}, set(), "", [None, None], iter(())], ids=lambda value: type(value).__name__
+)
 async def test_a_doubtful_search_result_still_counts_but_raises_an_alarm(opened, caplog, found):
     async with opened(Searching) as adapter:
         adapter.nothing, adapter.faults = found, [OSError("no response")]
