@@ -40,6 +40,17 @@ class AdapterAlarms:
                 "None if nothing was found, and a value that is not empty otherwise",
             )
 
+    def cleaned_up_without_payload(self, key: BranchId, error: Exception) -> None:
+        """Reports that the cleanup of a `prepare` has raised `error`, and has then succeeded with payload=None."""
+        _log.warning("the cleanup of branch %s of %s failed with its payload", key.branch, key.gid, exc_info=error)
+        self._alarm(
+            "prepare",
+            key,
+            f"failed, and its cleanup raised {type(error).__name__}, so Outlast repeated the cleanup with "
+            "payload=None. Check that nothing is still reserved. `abort` and `find_done` must accept an invalid "
+            "payload. For a temporary failure, raise Refuse(..., retryable=True)",
+        )
+
     def check_stored(self, method: str, key: BranchId, result: Any) -> None:
         """Checks a result that is stored as JSON, and that a later method may read as `done`."""
         if contains_bytes(result):

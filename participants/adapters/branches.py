@@ -25,7 +25,7 @@ from ..manager import BranchId, Unavailable
 from ..operations import Refuse, refusal_of, refused, result_of
 from ..records.branch_tables import Records, StoredBranch
 from ..rules.branch import BranchRecord, Horizon, State, Work, finish, receive
-from .doubtful_outcomes import lost_response
+from .doubtful_outcomes import is_outage, lost_response
 from .file import PRUNED_PER_MESSAGE, AdapterFile, stored_value
 from .methods import AdapterMethods
 
@@ -69,26 +69,28 @@ class BranchRunner:
             match step.work:
                 case Work.RUN:
                     assert isinstance(message, Prepare)
-                    again = await self._record_attempt(gid, key, horizon)
+                    again = await self._record_attempt(gid, message, horizon)
                     vote, interrupted, unsent = await self._vote(message, stamp.deadline_ms)
                     if isinstance(vote, Refused):
                         # Stored before the cleanup, so that a retry cannot run `prepare` again: a service would replay
                         # its success for work that `abort` has reversed. See `FAILED` in `rules.branch`.
                         failed = BranchRecord(state=State.PREPARED, reason=vote.reason, retryable=vote.retryable)
                         record = await self._file.transact(partial(self._store_failed, gid, message, failed, horizon))
-                        await self._clean_up(key, message, interrupted or again, unsent)
+                        payload = stored_value(message.payload)
+                        await self._methods.reverse("abort", key, payload, unsent, interrupted or again)
                     step = finish(step.branch, vote)
                 case Work.APPLY:
                     await self._methods.end("commit", key, payload, stored_value(before.result))
                 case Work.UNDO if before.reason is not None:  # the cleanup of a failed prepare is not finished
-                    await self._clean_up(key, message)
+                    await self._clean_up(key, message, payload)
                 case Work.UNDO:
                     await self._methods.end("abort", key, payload, stored_value(before.result))
                 case _ if isinstance(message, Abort) and step.branch != before:
                     # No record, but a crash may have come between the work and its record.
-                    await self._clean_up(key, message)
+                    attempted = await self._file.transact(lambda records: records.attempts.payload(gid, key.branch))
+                    await self._clean_up(key, message, stored_value(attempted))
         except Refuse as refuse:
-            return Pending(gid=key.gid, branch=key.branch, reason=refuse.reason)
+            return Pending(gid=key.gid, branch=key.branch, reason=_pending_reason(refuse, record))
         if step.branch != before or not self._file.has_saved(gid.cluster, horizon):
             store = partial(self._store, gid, message, record, step.branch, horizon)
             await self._methods.watch(key, self._file.save(gid.cluster, horizon, store))
@@ -100,16 +102,14 @@ class BranchRunner:
             return Prepared(gid=key.gid, branch=key.branch, result=step.answer.result, reserved=True)
         return step.answer
 
-    async def _record_attempt(self, gid: Gid, key: BranchId, horizon: Horizon) -> bool:
+    async def _record_attempt(self, gid: Gid, message: Prepare, horizon: Horizon) -> bool:
         """Records a call of `prepare` before it is made. Returns whether an earlier call may have been interrupted."""
-        if not self._methods.has(
-            "find_done"
-        ):  # `abort` follows every refusal at once, so the answer would change nothing
-            return False
+        if not self._methods.has("find_done") and "payload" not in self._methods.parameters["abort"].names:
+            return False  # `abort` follows every failure at once, and needs only the branch
 
         def begin(records: Records) -> bool:
             records.attempts.prune(gid.cluster, horizon.floor, PRUNED_PER_MESSAGE)
-            return records.attempts.begin(gid, key.branch)
+            return records.attempts.begin(gid, message.branch, message.payload)
 
         return await self._file.transact(begin)
 
@@ -152,10 +152,20 @@ class BranchRunner:
             )
         return done
 
-    async def _clean_up(self, key: BranchId, message: Request, interrupted: bool = True, unsent: Any = None) -> None:
-        """Aborts the possible effects of a `prepare` that has not voted yes."""
-        payload = stored_value(message.payload) if isinstance(message, Prepare) else None
-        await self._methods.reverse("abort", key, payload, unsent, interrupted)
+    async def _clean_up(self, key: BranchId, message: Request, payload: Any) -> None:
+        """Aborts the possible effects of an earlier `prepare` that has not voted yes. payload: the stored one."""
+        if isinstance(message, Prepare):
+            await self._methods.reverse("abort", key, stored_value(message.payload), None)
+            return
+        try:
+            await self._methods.reverse("abort", key, payload, None)
+        except Exception as error:
+            if payload is None or is_outage(error):
+                raise
+            # An invalid payload that made `prepare` fail may make the cleanup fail forever. Adapters for version 0.2.0
+            # rely on a call without the payload to end such a branch.
+            await self._methods.reverse("abort", key, None, None)
+            self._methods.alarms.cleaned_up_without_payload(key, error)
 
     def _store(
         self,
@@ -168,19 +178,35 @@ class BranchRunner:
     ) -> None:
         """Stores a branch's record, and prunes old ones. Runs in the record file's thread."""
         if record is not None:
-            records.update(record.id, after)
+            if after != record.branch:  # a repeated prepare changes only the horizon, and must keep the payload
+                records.update(record.id, after)
         elif after.state is not State.UNKNOWN:
             at = redo = None
             if after.state is State.PREPARED and isinstance(message, Prepare):
                 at = self._now()
-                # The leading space marks this as not being a reservation, whose payload begins with a brace.
-                redo = b" " + message.payload if self._with_arguments else None
+                redo = _redo_of(message) if self._with_arguments else None
             records.insert(gid, message.branch, after, epoch=horizon.epoch, at=at, redo=redo)
+            records.attempts.forget(gid, message.branch)
         records.prune(gid.cluster, horizon.floor, PRUNED_PER_MESSAGE)
 
     def _store_failed(
         self, gid: Gid, message: Prepare, failed: BranchRecord, horizon: Horizon, records: Records
     ) -> StoredBranch:
         """Stores the record of a failed prepare that awaits its cleanup. Runs in the record file's thread."""
-        row_id = records.insert(gid, message.branch, failed, epoch=horizon.epoch, at=self._now())
+        row_id = records.insert(
+            gid, message.branch, failed, epoch=horizon.epoch, at=self._now(), redo=_redo_of(message)
+        )
+        records.attempts.forget(gid, message.branch)
         return StoredBranch(id=row_id, branch=failed)
+
+
+def _redo_of(message: Prepare) -> bytes:
+    """The payload as it is stored. The leading space tells it from a reservation's, which begins with a brace."""
+    return b" " + message.payload
+
+
+def _pending_reason(refuse: Refuse, record: StoredBranch | None) -> str:
+    """Why a branch is delayed. Waiting for late work must not hide the failure of `prepare` that led to it."""
+    if record is not None and record.branch.reason is not None and refuse.reason.startswith("unsettled: "):
+        return Refuse(f"{refuse.reason}; prepare failed: {record.branch.reason}").reason
+    return refuse.reason

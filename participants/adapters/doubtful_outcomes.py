@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from ..calls.outcomes import Refuse
+from ..manager import Unavailable
 
 # Client libraries share no base class for these errors, but they name them alike.
 _NOT_SENT: Final = re.compile(
@@ -25,6 +26,7 @@ _CONNECTION_FAILED: Final = re.compile("ConnectionError|ConnectionFailure")
 """Only the cause of such an error can show that the request was never sent."""
 
 _UNKNOWN_OUTCOME: Final = (500, 502, 504)
+_TRY_LATER: Final = (*_UNKNOWN_OUTCOME, 408, 429, 503)
 
 
 def lost_response(refusal: Refuse) -> BaseException | None:
@@ -33,12 +35,26 @@ def lost_response(refusal: Refuse) -> BaseException | None:
     for error in _causes(refusal):
         if _is(error, _NOT_SENT):
             return None
-        status = http_status(error) or http_status(getattr_static(error, "response", None))
-        if _is(error, _NO_RESPONSE) or status in _UNKNOWN_OUTCOME:
+        if _is(error, _NO_RESPONSE) or _status_of(error) in _UNKNOWN_OUTCOME:
             return error
         if suspect is None and _is(error, _CONNECTION_FAILED):
             suspect = error
     return suspect
+
+
+def is_outage(error: Exception) -> bool:
+    """Whether a call has evidently failed because of the service's state, so that the same call can succeed later."""
+    if isinstance(error, Unavailable) or (isinstance(error, Refuse) and error.retryable):
+        return True
+    return any(
+        _status_of(each) in _TRY_LATER
+        or any(_is(each, names) for names in (_NOT_SENT, _NO_RESPONSE, _CONNECTION_FAILED))
+        for each in (error, *_causes(error))
+    )
+
+
+def _status_of(error: BaseException) -> int | None:
+    return http_status(error) or http_status(getattr_static(error, "response", None))
 
 
 def http_status(value: object) -> int | None:

@@ -124,7 +124,7 @@ class Records:
         return self._db.last_insert_rowid()
 
     def update(self, row_id: int, branch: BranchRecord, redo: bytes | None = None) -> None:
-        """Updates the record of an existing branch."""
+        """Updates the record of an existing branch. If the branch stays prepared, pass its `redo` to keep it."""
         self._db.execute(
             "UPDATE outlast_branch SET state = ?, result = ?, reason = ?, retryable = ?, redo = ? WHERE id = ?",
             (branch.state.value, branch.result, branch.reason, branch.retryable, redo, row_id),

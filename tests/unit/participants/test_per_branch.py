@@ -3,7 +3,7 @@
 import asyncio
 import gc
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -101,7 +101,9 @@ async def test_attempts_are_pruned_below_the_floor(opened, tmp_path):
     async with opened(Searching) as adapter:
         for number, floor in ((1, 1), (2, 1), (3, 1), (4, 3)):
             message = Prepare(gid=f"shop-1-{number}", branch="b", payload=b"{}")
-            await adapter.handle([Envelope(message, Stamp(epoch=1, floor=f"shop-1-{floor}"))])
+            adapter.faults = [asyncio.CancelledError()]  # only an interrupted call leaves its attempt behind
+            with suppress(asyncio.CancelledError, Unavailable):
+                await adapter.handle([Envelope(message, Stamp(epoch=1, floor=f"shop-1-{floor}"))])
     with closing(sqlite3.connect(tmp_path / "records.db")) as file:
         assert file.execute("SELECT number - (1 << 40) FROM outlast_attempt").fetchall() == [(3,), (4,)]
 
