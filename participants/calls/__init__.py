@@ -28,6 +28,8 @@
     dropped_generators   waits for the cleanup of an async generator that was dropped inside a block
     commit_hooks         runs callbacks after a function's transaction has committed
     outside_writes       sees writes that bypass the branch
+    other_sessions       notices unsaved changes in a SQLAlchemy session that is not the branch's
+    session_watch        reports when any SQLAlchemy session is used or closed
     intended_writes      `outside_branch`, which declares such writes as intended
     drivers              reports the statements on a database driver's own connections
     extension_drivers    does the same for psycopg2 and `sqlite3`, whose classes are written in C

@@ -16,6 +16,7 @@
     never enters or never leaves a block                          not_entered
     runs two statements at once                                   concurrent_statements
     rolls back a block, and with it the writes of other code      work_discarded, or an alarm (see `rollbacks`)
+    leaves unsaved changes in a session of its own                raises an alarm (see `other_sessions`)
     is a generator function, also under `contextmanager`          is_generator
     returns a `Refuse`, or a lazy `map` or `filter`               raises an alarm
 
@@ -286,5 +287,7 @@ def _returned(call: RunningCall, value: object, check_result: Callable[[object],
         call.alarm(what, is_loss=True, fails_rehearsal=False)
     if check_result is not None and value is not None:
         check_result(value)
+    if call.other_sessions is not None and (loss := call.other_sessions.loss()):
+        call.alarm(loss, is_loss=True, fails_rehearsal=False)
     report_early_failures(call)
     return value

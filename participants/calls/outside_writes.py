@@ -23,8 +23,10 @@ from weakref import WeakKeyDictionary
 from .drivers import watch_drivers
 from .extension_drivers import watch_extension_drivers
 from .intended_writes import outside_blocks
+from .other_sessions import OtherSessions
 from .patching import Method, wrap_method
 from .running import OutsideWrites, RunningCall, current_call
+from .session_watch import watch_sessions
 from .write_recognition import is_write
 
 _DRIVER_METHODS: Final = frozenset({"copy", "copy_expert", "copy_from", "executescript"})
@@ -51,6 +53,8 @@ def watch_libraries() -> None:
         _watch_django()
     if "sqlalchemy" in sys.modules:
         _watch_sqlalchemy()
+    if "sqlalchemy.orm" in sys.modules:
+        _watch_sessions()
     if watch_drivers(_check_driver):
         _watch_threads()
     if watch_extension_drivers(_check_driver, lambda: _watched_call() is not None):
@@ -203,12 +207,29 @@ def _watch_sqlalchemy() -> None:
 
     _watch_threads()
 
+    advice = f"If nothing commits the write, it is lost. {_USE_THE_BRANCH}"
+
     def check(connection: Any, _cursor: object, sql: str, *_more: object) -> None:
         call = _watched_call()
         if call is not None and not _is_branch(connection) and is_write(sql):
-            _alarm(call, "through a separate SQLAlchemy engine", _USE_THE_BRANCH)
+            _alarm(call, "through a separate SQLAlchemy engine", advice)
 
     event.listen(Engine, "before_cursor_execute", check)
+
+
+@cache
+def _watch_sessions() -> None:
+    def used(session: Any) -> None:
+        is_branch_session = hasattr(session, "readded")
+        if not is_branch_session and (call := _watched_call()) is not None and not call.over:
+            call.other_sessions = call.other_sessions or OtherSessions()
+            call.other_sessions.note_use(session)
+
+    def closing(session: Any) -> None:
+        if (call := _watched_call()) is not None and call.other_sessions is not None:
+            call.other_sessions.note_closing(session)
+
+    watch_sessions(used=used, closing=closing)
 
 
 def _is_branch(connection: Any) -> bool:

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from .dropped_generators import DroppedGenerators
 from .new_tasks import FollowedTasks
+from .other_sessions import OtherSessions
 from .outcomes import Refuse
 from .task_tree import TaskTree
 from .write_history import WriteHistory
@@ -63,6 +64,7 @@ class RunningCall:
         "lent",
         "mistake",
         "name",
+        "other_sessions",
         "over",
         "pooled",
         "reports_failed_tasks",
@@ -80,6 +82,7 @@ class RunningCall:
         self.over = self.failed = False
         self.wrote_outside = False
         """A write outside the branch has been reported, so the driver beneath an ORM need not report it again."""
+        self.other_sessions: OtherSessions | None = None
         self.in_batch = False
         """The function handles one of several events that share the branch."""
         self.in_thread = False

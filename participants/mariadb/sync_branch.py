@@ -47,6 +47,7 @@ class SyncMariaDbBranch(SyncBranch["MariaDbBranch"]):
         """Opens a SQLAlchemy session in this transaction. The block ends with a flush.
 
         factory: your `sessionmaker`. The session gets its class, options and event listeners, but not its engine.
+            A `scoped_session`, such as Flask's `db.session`, also refers to this session inside the block.
         """
         from ..sqlalchemy.sync_sessions import session_through
 

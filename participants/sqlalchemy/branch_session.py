@@ -8,6 +8,7 @@ from sqlalchemy import Connection, event, inspect
 from sqlalchemy.exc import ResourceClosedError
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
+from ..calls.session_watch import unflushed_class
 from .readded import ReaddedObjects
 from .session_block import LOST_BY_CLOSE, SessionBlock
 
@@ -78,7 +79,7 @@ class BranchSession(Session):
 
     def _has_unflushed_changes(self) -> bool:
         """Whether a flush would write anything."""
-        return bool(self.new or self.deleted or any(map(self.is_modified, self.dirty)))
+        return unflushed_class(self) is not None
 
     def note_discarded_changes(self) -> None:
         """Call this before pending changes are discarded."""

@@ -3,8 +3,8 @@
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import Connection
-from sqlalchemy.orm import Session
+from sqlalchemy import Connection, Engine
+from sqlalchemy.orm import Session, scoped_session
 
 from .branch_session import BranchSession
 from .second_sessions import watch_for_second_sessions
@@ -19,7 +19,11 @@ def make_session(factory: Any, bind: Connection, block: SessionBlock) -> BranchS
     watch_for_second_sessions(bind, block)
     if factory is None:
         return BranchSession(bind, block=block)
+    if isinstance(factory, scoped_session):
+        factory = factory.session_factory
     kind, options = _class_and_options(factory, Session, "a sessionmaker or a Session class in a plain function")
+    if (engine := _flask_engine(kind, options)) is not None:
+        options |= {"bind": engine, "replaced_engine": engine}
     return _branch_class(kind)(bind=bind, block=block, **_options_for(bind, options))
 
 
@@ -51,12 +55,22 @@ def _class_and_options(factory: Any, base: type, wanted: str) -> tuple[Any, dict
     if not (isinstance(kind, type) and issubclass(kind, base)):
         given = factory.__name__ if isinstance(factory, type) else f"this {type(factory).__name__} object"
         advice = "; pass its session_factory attribute instead" if hasattr(factory, "session_factory") else ""
+        if isinstance(factory, scoped_session):
+            advice = "; make the operation a plain function instead"
         raise TypeError(f"branch.session() needs {wanted}, and cannot use {given}{advice}")
     if kind is factory:
         return kind, {}
     if not type(factory).__call__.__module__.startswith("sqlalchemy."):
         raise TypeError("branch.session() cannot use a sessionmaker that overrides __call__; pass a plain sessionmaker")
     return kind, dict(factory.kw)
+
+
+def _flask_engine(kind: type, options: dict[str, Any]) -> Engine | None:
+    """The default engine of a Flask-SQLAlchemy session, which ignores `bind`. None for any other session."""
+    if not any(base.__module__.startswith("flask_sqlalchemy.") for base in kind.__mro__) or "db" not in options:
+        return None
+    engine: Engine | None = options["db"].engines.get(None)
+    return engine
 
 
 def _options_for(bind: Connection, options: dict[str, Any]) -> dict[str, Any]:
@@ -93,16 +107,25 @@ def _branch_class(kind: type[Session]) -> type[BranchSession]:
 
 
 class _FactorySession(BranchSession):
-    """Rejects statements that the application's session class sends to another engine."""
+    """Rejects statements that the application's session class sends to another engine.
 
-    def __init__(self, *, bind: Connection, **options: Any) -> None:
-        self._branch_connection = bind
+    replaced_engine: the engine for which the branch stands in, if the class selects that engine itself.
+    """
+
+    def __init__(self, *, bind: Connection, replaced_engine: Engine | None = None, **options: Any) -> None:
+        self._branch_connection, self._replaced_engine = bind, replaced_engine
         super().__init__(bind=bind, **options)
 
     def get_bind(self, *arguments: Any, **options: Any) -> Connection:
-        if super().get_bind(*arguments, **options) is not self._branch_connection:
+        if super().get_bind(*arguments, **options) in (self._branch_connection, self._replaced_engine):
+            return self._branch_connection
+        if self._replaced_engine is not None:
             raise ValueError(
-                "the session would run this statement outside the branch, because it chooses its own engine. Give "
-                "branch.session() a sessionmaker without the binds option, whose class does not select an engine"
+                "db.session would run this statement outside the branch, because it is not for the default database. "
+                "For a database in SQLALCHEMY_BINDS, run another participant, and call branch.session() without "
+                "arguments"
             )
-        return self._branch_connection
+        raise ValueError(
+            "the session would run this statement outside the branch, because it chooses its own engine. Give "
+            "branch.session() a sessionmaker without the binds option, whose class does not select an engine"
+        )

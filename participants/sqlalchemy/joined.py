@@ -48,7 +48,7 @@ class JoinedSession:
         if session.in_transaction():
             raise ValueError(
                 "the session is already in a transaction, as it is after any query: commit it before you enlist it. "
-                f"Its objects stay readable with {maker}(..., expire_on_commit=False)"
+                "If it has expire_on_commit=False, refresh its objects in the branch before you update them"
             )
         engine = _bind_of(session)
         if not isinstance(engine, Engine):

@@ -2,18 +2,29 @@
 
 This usually means that it ignores the session that `enlist` returns, and uses a global one such as Flask's
 `db.session`. It is not an error, because a program may want an audit row to survive an abort.
+
+There is also a warning if such a session is closed with unsaved changes, which the application probably expects the
+transaction to commit.
 """
 
 import logging
+import sys
 from contextvars import ContextVar
+from functools import cache
 from typing import Any, Final
 from weakref import WeakSet
 
 from sqlalchemy import Connection, CursorResult, Engine, event
+from sqlalchemy.orm import Session, SessionTransaction
 
+from ..calls.session_watch import unflushed_class, watch_sessions
 from ..calls.write_recognition import is_write
 
 _log = logging.getLogger(__name__)
+
+_FLASK_ADVICE: Final = (
+    "With Flask, a nested application context or db.session.remove() starts a new session, which is not enlisted"
+)
 
 _enlisted: Final[ContextVar[tuple[Connection, ...]]] = ContextVar("outlast_enlisted_connections", default=())
 """The connections that this task or thread has enlisted. Each is closed when its branch is prepared or rolled back."""
@@ -21,10 +32,13 @@ _enlisted: Final[ContextVar[tuple[Connection, ...]]] = ContextVar("outlast_enlis
 _all_enlisted: Final[WeakSet[Connection]] = WeakSet()
 _watched: Final[WeakSet[Engine]] = WeakSet()
 _reported: Final[WeakSet[Engine]] = WeakSet()
+_outside: Final[WeakSet[SessionTransaction]] = WeakSet()
+"""The transactions of other sessions that were used while a connection was enlisted."""
 
 
 def watch_other_connections(enlisted: Connection) -> None:
     """Watches the current task or thread for as long as `enlisted` is open."""
+    _watch_sessions()
     _all_enlisted.add(enlisted)
     _enlisted.set((*(each for each in _enlisted.get() if not each.closed), enlisted))
     if enlisted.engine not in _watched:
@@ -47,7 +61,31 @@ def _check(connection: Connection, _sql: object, _rows: object, _row: object, _o
         _log.warning(
             "%r is enlisted in a transaction, but this write used another of its connections, so the write remains "
             "if the transaction aborts. Use the session that `enlist` returns, or enlist your own session instead of "
-            "the engine. This warning is logged only once",
+            "the engine. %s. This warning is logged only once",
             engine,
+            _FLASK_ADVICE,
+            stack_info=True,
+        )
+
+
+@cache
+def _watch_sessions() -> None:
+    watch_sessions(used=_note_use, closing=_check_unsaved)
+
+
+def _note_use(session: Session) -> None:
+    is_outside = any(not each.closed for each in _enlisted.get()) and session.bind not in _all_enlisted
+    if is_outside and (transaction := session.get_transaction()) is not None:
+        _outside.add(transaction)
+
+
+def _check_unsaved(session: Session) -> None:
+    # After an exception, nobody expects the changes to be saved.
+    if session.get_transaction() in _outside and sys.exception() is None and (name := unflushed_class(session)):
+        _log.warning(
+            "changes to %s are being discarded: their session was used during a transaction, but was neither enlisted "
+            "nor committed. Use the session that `enlist` returns. %s. To discard changes on purpose, call rollback()",
+            name,
+            _FLASK_ADVICE,
             stack_info=True,
         )

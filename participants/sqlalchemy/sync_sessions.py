@@ -18,6 +18,7 @@ from outlast.coordinator.client.coroutines import run_now
 
 from ..calls.bridge import Bridge
 from .factories import make_session, needs_final_commit
+from .scoped import as_current_session
 from .session_block import SessionBlock
 
 if TYPE_CHECKING:
@@ -59,24 +60,25 @@ def session_in(
 ) -> Iterator[Session]:
     """A session whose transactions are the savepoints of `block`. failed: is told of an exception that ends it."""
     session = make_session(factory, bind, block)
-    block.wait(block.begin())
-    try:
-        yield session
-        block.leave()
-        session.expire_on_commit = False  # the objects stay readable after the block
-        if needs_final_commit(session):
-            session.commit()
-        else:
-            block.wait(block.commit())
-    except BaseException as error:
-        block.leave()
-        failed(error)
-        session.abandon()
-        block.wait(block.undo())
-        raise
-    finally:
-        block.close()
-        session.close()
+    with as_current_session(factory, session):
+        block.wait(block.begin())
+        try:
+            yield session
+            block.leave()
+            session.expire_on_commit = False  # the objects stay readable after the block
+            if needs_final_commit(session):
+                session.commit()
+            else:
+                block.wait(block.commit())
+        except BaseException as error:
+            block.leave()
+            failed(error)
+            session.abandon()
+            block.wait(block.undo())
+            raise
+        finally:
+            block.close()
+            session.close()
 
 
 def _wait(bridge: Bridge, coroutine: Coroutine[Any, Any, _T]) -> _T:

@@ -232,6 +232,7 @@ class SqliteBranch:
         """Opens a SQLAlchemy session in this transaction. The block ends with a flush, or a rollback if it raises.
 
         factory: your `sessionmaker`. The session gets its class, options and event listeners, but not its engine.
+            A `scoped_session`, such as Flask's `db.session`, also refers to this session inside the block.
         """
         from ..sqlalchemy.on_sqlite import session_on_sqlite
         from .dbapi import Connection

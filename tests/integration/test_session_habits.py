@@ -211,7 +211,7 @@ class Routing(Session):
     [
         (Session(), "cannot use this Session object"),
         (async_sessionmaker(), "needs a sessionmaker or a Session class in a plain function"),
-        (scoped_session(sessionmaker()), "pass its session_factory attribute"),
+        (scoped_session(sessionmaker(class_=Routing)), "outside the branch"),
         (Routing, "outside the branch"),
         (TenantMaker(), "overrides __call__"),
         (sessionmaker(binds={Account: create_engine("sqlite://")}), "outside the branch"),

@@ -29,6 +29,7 @@ from outlast.participants.mariadb.names import xid_of
 from tests import ROOT
 from tests.differential.enlisting import cluster
 from tests.support.accounts import Account
+from tests.support.flask_project import flask_project
 from tests.support.mariadb import KINDS
 from tests.support.mysql_drivers import DRIVERS, connect, django_database, django_settings, engine_of, module_of, rows
 
@@ -556,6 +557,20 @@ def test_the_session_of_flask_sqlalchemy_can_be_enlisted(bank, engine, commits):
             if not commits:
                 raise KeyError
         assert db.session.get(Account, "ann").balance == bank.balances()["ann"] == (90 if commits else 100)
+
+
+@pytest.mark.parametrize("habit", ["same session", "nested context", "nested query", "remove", "engine"])
+def test_changes_in_a_flask_session_that_is_not_enlisted_are_reported(bank, engine, caplog, habit):
+    with flask_project(engine.url) as project, project.app.app_context():
+        db = project.db
+        with bank.enlisted(db.engine if habit == "engine" else db.session), ExitStack() as stack:
+            if habit.startswith("nested"):
+                stack.enter_context(project.app.app_context())
+            elif habit == "remove":
+                db.session.remove()
+            project.account("ann").balance -= 0 if habit == "nested query" else 10
+    assert bank.balances()["ann"] == (90 if habit == "same session" else 100)
+    assert ("changes to Account are being discarded" in caplog.text) == (habit not in ("same session", "nested query"))
 
 
 def test_a_write_through_another_session_of_an_enlisted_engine_is_reported(bank, engine, caplog):
