@@ -25,7 +25,7 @@ from ..manager import BranchId, Unavailable
 from ..operations import Refuse, refusal_of, refused, result_of
 from ..records.branch_tables import Records, StoredBranch
 from ..rules.branch import BranchRecord, Horizon, State, Work, finish, receive
-from .doubtful_outcomes import is_outage, lost_response
+from .doubtful_outcomes import lost_response
 from .file import PRUNED_PER_MESSAGE, AdapterFile, stored_value
 from .methods import AdapterMethods
 
@@ -156,16 +156,8 @@ class BranchRunner:
         """Aborts the possible effects of an earlier `prepare` that has not voted yes. payload: the stored one."""
         if isinstance(message, Prepare):
             await self._methods.reverse("abort", key, stored_value(message.payload), None)
-            return
-        try:
-            await self._methods.reverse("abort", key, payload, None)
-        except Exception as error:
-            if payload is None or is_outage(error):
-                raise
-            # An invalid payload that made `prepare` fail may make the cleanup fail forever. Adapters for version 0.2.0
-            # rely on a call without the payload to end such a branch.
-            await self._methods.reverse("abort", key, None, None)
-            self._methods.alarms.cleaned_up_without_payload(key, error)
+        else:
+            await self._methods.clean_up(key, payload)
 
     def _store(
         self,

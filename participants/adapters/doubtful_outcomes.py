@@ -7,13 +7,13 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from inspect import getattr_static
+from json import JSONDecodeError
 from numbers import Number
 from typing import Final
 
 import msgspec
 
 from ..calls.outcomes import Refuse
-from ..manager import Unavailable
 
 # Client libraries share no base class for these errors, but they name them alike.
 _NOT_SENT: Final = re.compile(
@@ -26,7 +26,8 @@ _CONNECTION_FAILED: Final = re.compile("ConnectionError|ConnectionFailure")
 """Only the cause of such an error can show that the request was never sent."""
 
 _UNKNOWN_OUTCOME: Final = (500, 502, 504)
-_TRY_LATER: Final = (*_UNKNOWN_OUTCOME, 408, 429, 503)
+_BAD_REQUEST: Final = (400, 404, 422)
+_BAD_VALUE: Final = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)
 
 
 def lost_response(refusal: Refuse) -> BaseException | None:
@@ -42,15 +43,18 @@ def lost_response(refusal: Refuse) -> BaseException | None:
     return suspect
 
 
-def is_outage(error: Exception) -> bool:
-    """Whether a call has evidently failed because of the service's state, so that the same call can succeed later."""
-    if isinstance(error, Unavailable) or (isinstance(error, Refuse) and error.retryable):
-        return True
-    return any(
-        _status_of(each) in _TRY_LATER
-        or any(_is(each, names) for names in (_NOT_SENT, _NO_RESPONSE, _CONNECTION_FAILED))
-        for each in (error, *_causes(error))
-    )
+def suggests_bad_payload(error: Exception) -> bool:
+    """Whether an exception and all its causes are typical of invalid input, rather than of a service in trouble."""
+    return all(map(_is_about_input, (error, *_causes(error))))
+
+
+def _is_about_input(error: BaseException) -> bool:
+    if isinstance(error, Refuse):
+        return not error.retryable
+    if (status := _status_of(error)) is not None:
+        return status in _BAD_REQUEST
+    # These two can be a ValueError as well: a proxy's error page that is not JSON, and an expired certificate.
+    return isinstance(error, _BAD_VALUE) and not isinstance(error, JSONDecodeError | OSError)
 
 
 def _status_of(error: BaseException) -> int | None:

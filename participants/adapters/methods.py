@@ -3,17 +3,22 @@
 import logging
 import time
 from collections.abc import Awaitable, Callable
+from copy import deepcopy
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from ..calls.thread_pool import ThreadPool
 from ..manager import BranchId
 from ..operations import Refuse
 from .alarms import AdapterAlarms
+from .doubtful_outcomes import suggests_bad_payload
 from .method_parameters import MethodParameters
 from .plain_methods import MethodCaller
 
 _log = logging.getLogger(__name__)
+
+CLEAN_UP_WITHIN_S: Final = 3600.0
+"""How long the cleanup of a failed `prepare` may keep failing before it is tried without the payload."""
 
 
 class _Interruptions:
@@ -64,6 +69,7 @@ class AdapterMethods:
             for name in ("commit", "abort", "undo")
         }
         self.alarms = AdapterAlarms(self.class_name)
+        self._cleanup_failing_since_s: dict[BranchId, float] = {}
 
     def report_mistakes(self) -> None:
         """Logs the mistakes that can be seen without calling a method."""
@@ -90,7 +96,7 @@ class AdapterMethods:
 
     async def find(self, key: BranchId, payload: Any) -> Any:
         """Calls `find_done`, which can miss work that is still in progress."""
-        return await self.call("find_done", key, payload)
+        return await self.call("find_done", key, deepcopy(payload))  # the next method must get it unchanged
 
     async def find_settled(self, key: BranchId, payload: Any) -> Any:
         """Looks up the work of an interrupted call. Raises `Refuse` if there is none yet, but it may still appear."""
@@ -118,6 +124,22 @@ class AdapterMethods:
             if name == "undo":  # `abort` must expect to be called when there is no work
                 self.alarms.check_found(key, done)
             await self.end(name, key, payload, done)
+
+    async def clean_up(self, key: BranchId, payload: Any) -> None:
+        """Reverses a failed or interrupted `prepare`, once its transaction has aborted.
+
+        An invalid payload that made `prepare` fail may make the cleanup fail forever. Adapters for version 0.2.0 rely
+        on a call without the payload to end such a branch, so that is the last resort.
+        """
+        try:
+            await self.reverse("abort", key, payload, None)
+        except Exception as error:
+            failing_s = time.monotonic() - self._cleanup_failing_since_s.setdefault(key, time.monotonic())
+            if payload is None or (failing_s < CLEAN_UP_WITHIN_S and not suggests_bad_payload(error)):
+                raise
+            await self.reverse("abort", key, None, None)
+            self.alarms.cleaned_up_without_payload(key, error)
+        self._cleanup_failing_since_s.pop(key, None)
 
 
 def proves_work(found: Any) -> bool:

@@ -1,6 +1,7 @@
 """An adapter's `commit`, `abort` and `find_done` receive the payload after leader changes, failures and crashes."""
 
 import asyncio
+import json
 import sqlite3
 from contextlib import closing, suppress
 from unittest.mock import Mock
@@ -10,6 +11,7 @@ import pytest
 
 from outlast import Refuse
 from outlast.coordinator.protocol.messages import Abort, Acked, Commit, Prepare, Prepared, Stamp
+from outlast.participants.adapters.methods import CLEAN_UP_WITHIN_S
 from outlast.participants.calls import running
 from outlast.participants.manager import Envelope, Unavailable
 from outlast.participants.per_branch import Held, PerBranchManager
@@ -51,7 +53,7 @@ class SearchingSeats(Seats):
     is_held = True
 
     async def find_done(self, branch, payload):
-        return "found" if self.is_held and payload == PAYLOAD else None
+        return "found" if self.is_held and payload and payload.pop("seat") == "A1" else None
 
 
 @pytest.mark.parametrize("decision", [Commit, Abort])
@@ -95,6 +97,8 @@ async def test_late_work_is_found_with_the_payload(opened):
     [
         (ConnectionResetError(), PAYLOAD),
         (TimeoutError(), PAYLOAD),
+        (RuntimeError("read-only replica"), PAYLOAD),
+        (json.JSONDecodeError("no JSON", "<html>", 0), PAYLOAD),
         (Refuse("busy", retryable=True), PAYLOAD),
         (aiohttp.ClientResponseError(Mock(), (), status=503), PAYLOAD),
         (KeyError("row"), None),
@@ -102,7 +106,7 @@ async def test_late_work_is_found_with_the_payload(opened):
     ],
     ids=lambda value: type(value).__name__,
 )
-async def test_a_failing_cleanup_keeps_the_payload_only_in_an_outage(opened, caplog, monkeypatch, error, payload):
+async def test_a_failing_cleanup_keeps_the_payload_unless_it_seems_invalid(opened, caplog, monkeypatch, error, payload):
     monkeypatch.setattr(running, "_alarmed_s", {})
     async with opened(Seats) as adapter:
         adapter.faults = [error] * 3
@@ -121,3 +125,13 @@ async def test_a_file_whose_attempts_have_no_payload_is_migrated(opened, tmp_pat
         file.execute("ALTER TABLE outlast_attempt DROP COLUMN payload")
     async with opened(Seats) as adapter:
         assert isinstance(await adapter.send(Prepare), Prepared)
+
+
+async def test_a_cleanup_that_always_fails_with_the_payload_ends_eventually(opened, clock):
+    async with opened(Seats) as adapter:
+        adapter.faults = [Refuse("broken", retryable=True)] * 4
+        for kind in (Prepare, Abort):
+            assert (await adapter.send(kind)).reason == "broken"
+        clock.now_s += CLEAN_UP_WITHIN_S
+        assert isinstance(await adapter.send(Abort), Acked)
+    assert adapter.ended == [(None, None)]
