@@ -254,9 +254,7 @@ def _require_complete(call: RunningCall, value: object) -> None:
                 " or decorate the generator with contextmanager or asynccontextmanager",
             )
         not_entered(call, name)
-    for session in (getattr(each, "sync_session", each) for each in call.lent):
-        if not hasattr(session, "readded"):  # not a `BranchSession`, whose module needs SQLAlchemy
-            continue
+    for session in _sessions_of(call):
         if session.new or session.dirty or session.deleted:
             call.fail(
                 "not_entered", f"added or deleted an object after its session's block: do that inside `{with_of(call)}`"
@@ -266,6 +264,24 @@ def _require_complete(call: RunningCall, value: object) -> None:
     report_losses(call)
     if call.mistake is not None:
         raise call.mistake
+
+
+def _sessions_of(call: RunningCall) -> list[Any]:
+    """The call's objects of the class `BranchSession`, which is not imported because its module needs SQLAlchemy."""
+    return [session for each in call.lent if hasattr(session := getattr(each, "sync_session", each), "readded")]
+
+
+def _report_unsaved_changes(call: RunningCall) -> None:
+    """These are only alarms, because a program may change objects that it does not want to save."""
+    if call.other_sessions is not None and (loss := call.other_sessions.loss()):
+        call.alarm(loss, is_loss=True, fails_rehearsal=False)
+    for session in _sessions_of(call):
+        if (column := session.changed_after_block()) is not None:
+            what = (
+                f"changed {column} after the object's branch.session() block had ended, so the change was not saved. "
+                "Make the change inside that block, or add the object to the session of a new block"
+            )
+            call.alarm(what, is_loss=True, fails_rehearsal=False)
 
 
 def _raise_mistake(call: RunningCall, error: Exception) -> None:
@@ -287,7 +303,6 @@ def _returned(call: RunningCall, value: object, check_result: Callable[[object],
         call.alarm(what, is_loss=True, fails_rehearsal=False)
     if check_result is not None and value is not None:
         check_result(value)
-    if call.other_sessions is not None and (loss := call.other_sessions.loss()):
-        call.alarm(loss, is_loss=True, fails_rehearsal=False)
+    _report_unsaved_changes(call)
     report_early_failures(call)
     return value

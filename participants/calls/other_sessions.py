@@ -8,7 +8,7 @@ not want to save.
 from typing import Any
 from weakref import WeakSet
 
-from .session_watch import unflushed_class
+from .session_watch import unsaved_class
 
 
 class OtherSessions:
@@ -17,20 +17,23 @@ class OtherSessions:
     def __init__(self) -> None:
         # Weak, because a session that is dropped without being closed must still return its connection to the pool.
         self._used: WeakSet[Any] = WeakSet()
+        self._own: WeakSet[Any] = WeakSet()
         self._discarded: str | None = None
 
-    def note_use(self, session: Any) -> None:
-        """Remembers the session until the call ends."""
+    def note_use(self, session: Any, *, in_background: bool) -> None:
+        """Remembers the session. in_background: another thread or task is using it, and may commit after the call."""
         self._used.add(session)
+        if not in_background:
+            self._own.add(session)
 
     def note_closing(self, session: Any) -> None:
         """Remembers whether closing the session discards changes."""
         if session in self._used:
-            self._discarded = self._discarded or unflushed_class(session)
+            self._discarded = self._discarded or unsaved_class(session)
 
     def loss(self) -> str | None:
         """Describes the unsaved changes for an alarm. Call this when the function has returned."""
-        name = self._discarded or next(filter(None, map(unflushed_class, self._used.copy())), None)
+        name = self._discarded or next(filter(None, map(unsaved_class, list(self._own))), None)
         return name and (
             f"left unsaved changes to {name} in a session that is not the branch's. Use the session of "
             "branch.session(). With Flask-SQLAlchemy, write `with app.app_context(), branch.session(db.session):`, and "

@@ -10,6 +10,7 @@ function that writes inside a SELECT goes undetected. So do the writes of a thre
 once the operation has returned: such a thread may be a worker that serves others.
 """
 
+import asyncio
 import concurrent.futures
 import sys
 import threading
@@ -223,13 +224,21 @@ def _watch_sessions() -> None:
         is_branch_session = hasattr(session, "readded")
         if not is_branch_session and (call := _watched_call()) is not None and not call.over:
             call.other_sessions = call.other_sessions or OtherSessions()
-            call.other_sessions.note_use(session)
+            call.other_sessions.note_use(session, in_background=not _is_function_itself(call))
 
     def closing(session: Any) -> None:
         if (call := _watched_call()) is not None and call.other_sessions is not None:
             call.other_sessions.note_closing(session)
 
     watch_sessions(used=used, closing=closing)
+
+
+def _is_function_itself(call: RunningCall) -> bool:
+    """Whether the caller is the call's function, rather than a thread or task that the function has started."""
+    try:
+        return asyncio.current_task() is call.task
+    except RuntimeError:  # this thread has no event loop
+        return call.in_thread and current_call.get() is call
 
 
 def _is_branch(connection: Any) -> bool:

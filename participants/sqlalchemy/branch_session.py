@@ -8,7 +8,7 @@ from sqlalchemy import Connection, event, inspect
 from sqlalchemy.exc import ResourceClosedError
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
-from ..calls.session_watch import unflushed_class
+from ..calls.session_watch import merged_states
 from .readded import ReaddedObjects
 from .session_block import LOST_BY_CLOSE, SessionBlock
 
@@ -20,6 +20,8 @@ class BranchSession(Session):
         super().__init__(*arguments, **options)
         self.block = block
         self.readded = ReaddedObjects()
+        self._detached: list[InstanceState[Any]] = []
+        """The objects that the end of the block has detached. Their states outlive them."""
         self._inserted: WeakSet[InstanceState[Any]] = WeakSet()
         self._changed_attributes: WeakKeyDictionary[InstanceState[Any], set[str]] = WeakKeyDictionary()
 
@@ -56,6 +58,19 @@ class BranchSession(Session):
         """SQLAlchemy's other way to close a session."""
         self._close_with(super().reset)
 
+    def _merge(self, state: InstanceState[Any], *arguments: Any, **options: Any) -> Any:
+        """`merge` calls this for its object and for each related one."""
+        merged_states.add(state)
+        return super()._merge(state, *arguments, **options)
+
+    def changed_after_block(self) -> str | None:
+        """Names a column that was assigned after the block had ended, and that no other session has saved."""
+        for state in self._detached:
+            is_unsaved = state.modified and state not in merged_states and not state.was_deleted
+            if is_unsaved and (names := set(state.mapper.column_attrs.keys()) - state.unmodified):
+                return f"{state.class_.__name__}.{min(names)}"
+        return None
+
     def _connection_for_bind(self, *arguments: Any, **options: Any) -> Connection:
         """Replaces SQLAlchemy's "This Connection is closed". Every statement and flush calls this method."""
         if isinstance(self.bind, Connection) and self.bind.closed:
@@ -68,6 +83,8 @@ class BranchSession(Session):
     def _close_with(self, close: Callable[[], None]) -> None:
         self.note_discarded_changes()
         block = self.block
+        if block.ending:
+            self._detached += self.identity_map.all_states()
         block.is_session_closing = not block.ending
         block.lost_by_close = LOST_BY_CLOSE if block.is_session_closing and self._has_unflushed_changes() else None
         try:
@@ -79,7 +96,7 @@ class BranchSession(Session):
 
     def _has_unflushed_changes(self) -> bool:
         """Whether a flush would write anything."""
-        return unflushed_class(self) is not None
+        return bool(self.new or self.deleted or any(map(self.is_modified, self.dirty)))
 
     def note_discarded_changes(self) -> None:
         """Call this before pending changes are discarded."""

@@ -17,7 +17,7 @@ from weakref import WeakSet
 from sqlalchemy import Connection, CursorResult, Engine, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from ..calls.session_watch import unflushed_class, watch_sessions
+from ..calls.session_watch import unsaved_class, watch_sessions
 from ..calls.write_recognition import is_write
 
 _log = logging.getLogger(__name__)
@@ -81,11 +81,16 @@ def _note_use(session: Session) -> None:
 
 def _check_unsaved(session: Session) -> None:
     # After an exception, nobody expects the changes to be saved.
-    if session.get_transaction() in _outside and sys.exception() is None and (name := unflushed_class(session)):
-        _log.warning(
-            "changes to %s are being discarded: their session was used during a transaction, but was neither enlisted "
-            "nor committed. Use the session that `enlist` returns. %s. To discard changes on purpose, call rollback()",
-            name,
-            _FLASK_ADVICE,
-            stack_info=True,
-        )
+    if session.get_transaction() in _outside and sys.exception() is None and (name := unsaved_class(session)):
+        _warn_of_discarded_changes(name)
+
+
+@cache
+def _warn_of_discarded_changes(class_name: str) -> None:
+    _log.warning(
+        "changes to %s are being discarded: their session was used during a transaction, but was neither enlisted nor "
+        "committed. Use the session that `enlist` returns. %s. This warning is logged only once for each class",
+        class_name,
+        _FLASK_ADVICE,
+        stack_info=True,
+    )

@@ -6,53 +6,84 @@ An application that queries the row again therefore still sees the old value, an
 """
 
 import logging
-from collections.abc import Iterable
-from typing import Any, Final
+from functools import cache
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy import event
+from sqlalchemy import SQLColumnExpression, event, inspect
 from sqlalchemy.orm import InstanceState, Mapper, Session
+
+from ..calls.patching import Method, wrap_method
 
 _log = logging.getLogger(__name__)
 
-_unexpired: Final[WeakKeyDictionary[InstanceState[Any], set[str]]] = WeakKeyDictionary()
-"""The attributes of each object that have not been reloaded since a commit."""
-_watched: Final[WeakSet[Mapper[Any]]] = WeakSet()
+
+class _Unexpired(NamedTuple):
+    """An object that has outlived a commit.
+
+    query: SQLAlchemy's ID of the query that loaded it. expired: the attributes that have been expired after all.
+    """
+
+    query: int | None
+    expired: frozenset[str] = frozenset()
+
+
+_unexpired: Final[WeakKeyDictionary[InstanceState[Any], _Unexpired]] = WeakKeyDictionary()
+_watched: Final[WeakSet[Session]] = WeakSet()
 _reported: Final[WeakSet[Mapper[Any]]] = WeakSet()
 
 
 def note_skipped_expiry(session: Session) -> None:
     """Call this where SQLAlchemy would expire the session's objects."""
+    _watch_expiry()
+    if session not in _watched:
+        _watched.add(session)
+        event.listen(session, "before_flush", _before_flush)
     for state in session.identity_map.all_states():
-        _unexpired[state] = state.dict.keys() & state.mapper.column_attrs.keys()
-        if state.mapper not in _watched:
-            _watched.add(state.mapper)
-            event.listen(state.mapper, "expire", _forget, raw=True)
-            event.listen(state.mapper, "refresh", _refreshed, raw=True)
-            event.listen(state.mapper, "before_update", _before_update, raw=True)
+        _unexpired[state] = _Unexpired(state.runid, frozenset(state.expired_attributes))
 
 
-def _forget(state: InstanceState[Any], names: Iterable[str] | None) -> None:
-    if names is None:
-        _unexpired.pop(state, None)
-    elif state in _unexpired:
-        _unexpired[state].difference_update(names)
+@cache
+def _watch_expiry() -> None:
+    """Wraps methods, because adding a listener to a shared mapper fails any task that is running its listeners."""
+
+    def noting_all(expire: Method) -> Method:
+        def run(state: InstanceState[Any], *arguments: Any, **options: Any) -> None:
+            _unexpired.pop(state, None)
+            expire(state, *arguments, **options)
+
+        return run
+
+    def noting_some(expire: Method) -> Method:
+        def run(state: InstanceState[Any], *arguments: Any, **options: Any) -> None:
+            expire(state, *arguments, **options)
+            if (before := _unexpired.get(state)) is not None:
+                _unexpired[state] = before._replace(expired=before.expired | state.expired_attributes)
+
+        return run
+
+    wrap_method(InstanceState, "_expire", noting_all)
+    wrap_method(InstanceState, "_expire_attributes", noting_some)
 
 
-def _refreshed(state: InstanceState[Any], _context: object, names: Iterable[str] | None) -> None:
-    _forget(state, names)
+def _before_flush(session: Session, _context: object, _instances: object) -> None:
+    for state in map(inspect, session.dirty):
+        if state.mapper not in _reported and (name := _stale_assignment(state)) is not None:
+            _reported.add(state.mapper)
+            _log.warning(
+                "%s.%s was assigned, but has not been reloaded since the last commit, so an update may be lost. An "
+                "enlisted async session ignores expire_on_commit, and querying an object again does not reload it. "
+                "Call session.refresh() first, or set expire_on_commit=False to accept this. This warning is logged "
+                "only once for each class",
+                state.class_.__name__,
+                name,
+            )
 
 
-def _before_update(mapper: Mapper[Any], _connection: object, state: InstanceState[Any]) -> None:
-    if state not in _unexpired or mapper in _reported:
-        return
-    if assigned := _unexpired[state] - state.unmodified:
-        _reported.add(mapper)
-        _log.warning(
-            "%s.%s was assigned, but has not been reloaded since the last commit, so an update may be lost. An "
-            "enlisted async session ignores expire_on_commit, and querying an object again does not reload it. Call "
-            "session.refresh() first, or set expire_on_commit=False to accept this. This warning is logged only once "
-            "for each class",
-            mapper.class_.__name__,
-            min(assigned),
-        )
+def _stale_assignment(state: InstanceState[Any]) -> str | None:
+    """A column whose new value may have been computed from a stale one."""
+    unexpired = _unexpired.get(state)
+    if unexpired is None or unexpired.query != state.runid:
+        return None
+    assigned = set(state.mapper.column_attrs.keys()) - state.unmodified - unexpired.expired
+    return min((name for name in assigned if not isinstance(state.dict.get(name), SQLColumnExpression)), default=None)

@@ -128,3 +128,33 @@ def test_concurrent_blocks_never_share_a_session(scope):
     with ThreadPoolExecutor(2) as threads:
         assert list(threads.map(current_in_block, sessions)) == sessions
     assert scoped() is before
+
+
+@pytest.mark.parametrize("saves_with", [None, "add", "merge"])
+async def test_a_change_after_the_block_is_saved_or_reported(bench, project, saves_with):
+    def work(branch):
+        with project.app.app_context():
+            with branch.session(project.db.session):
+                ann = project.account("ann")
+            with branch.session(project.db.session) as session:
+                ann.balance -= 10
+                if saves_with:
+                    getattr(session, saves_with)(ann)
+
+    with recorded_alarms() as alarms:
+        assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == (90 if saves_with else 100)
+    assert ["changed Account.balance after" in each for each in alarms] == ([] if saves_with else [True])
+
+
+async def test_the_open_session_of_another_thread_is_not_checked(sqlite_bench, project):
+    session = Session()
+
+    def work(branch):
+        thread = threading.Thread(target=session.add, args=[project.Account(name="new")])
+        thread.start()
+        thread.join()
+
+    with recorded_alarms() as alarms:
+        assert await run_as(sqlite_bench, "operation", work) is None
+    assert alarms == []

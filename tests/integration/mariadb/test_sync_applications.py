@@ -26,6 +26,7 @@ from outlast.coordinator.client.loops import LoopBeside
 from outlast.coordinator.protocol.messages import Gid
 from outlast.participants.mariadb import MariaDbManager, enlisting
 from outlast.participants.mariadb.names import xid_of
+from outlast.participants.sqlalchemy import other_connections
 from tests import ROOT
 from tests.differential.enlisting import cluster
 from tests.support.accounts import Account
@@ -561,6 +562,7 @@ def test_the_session_of_flask_sqlalchemy_can_be_enlisted(bank, engine, commits):
 
 @pytest.mark.parametrize("habit", ["same session", "nested context", "nested query", "remove", "engine"])
 def test_changes_in_a_flask_session_that_is_not_enlisted_are_reported(bank, engine, caplog, habit):
+    other_connections._warn_of_discarded_changes.cache_clear()
     with flask_project(engine.url) as project, project.app.app_context():
         db = project.db
         with bank.enlisted(db.engine if habit == "engine" else db.session), ExitStack() as stack:
