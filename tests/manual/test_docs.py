@@ -17,7 +17,6 @@ from outlast.coordinator.config import Limits, Timing
 from outlast.coordinator.protocol.messages import Abort, Acked, Commit, Prepare, Prepared, Refused, Stamp
 from outlast.participants.manager import Envelope
 from outlast.participants.mariadb import MariaDbSettings
-from outlast.participants.operations import Operations
 from outlast.participants.prepared import PreparedSettings
 from outlast.participants.settings import ServerSettings
 from outlast.participants.sqlite import SqliteManager, SqliteSettings
@@ -124,12 +123,6 @@ async def test_the_three_coroutines_make_a_participant(tmp_path):
         assert isinstance(answer, Prepared | Acked)
     await manager.close()
     assert {file.name: file.read_text() for file in tmp_path.glob("shop-*")} == {"shop-1-1.b.txt": "all is well"}
-
-
-@pytest.mark.parametrize("name", ["POSTGRESQL.md", "MARIADB.md"])
-def test_the_same_operations_are_shown_for_each_database(name):
-    (code,) = blocks((ROOT / "docs" / name).read_text(), "python")
-    assert isinstance(run_module(code)["operations"], Operations)
 
 
 def run_module(code):

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import runpy
 import shutil
 from contextlib import asynccontextmanager, contextmanager
 from decimal import Decimal
@@ -34,10 +35,7 @@ PAYLOAD = '{"sku": "tea", "quantity": 1}'
 
 
 def recipe(name):
-    (code,) = re.findall(rf"^`{name}_stock\.py`:\n\n```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
-    module = {"__name__": name}
-    exec(compile(code, f"{name}_stock.py", "exec"), module)
-    return module["Stock"]
+    return runpy.run_path(str(ROOT / f"docs/examples/redis_mongodb/{name}_stock.py"))["Stock"]
 
 
 class Redis(RedisServer):

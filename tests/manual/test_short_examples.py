@@ -1,0 +1,91 @@
+"""Runs the examples that no page's walkthrough includes: each database's operations, and two of the client's."""
+
+import json
+import re
+import textwrap
+from decimal import Decimal
+from types import SimpleNamespace
+
+import pytest
+
+from outlast import Operations
+from outlast.coordinator.protocol.messages import Acked, Do, Stamp, Undo
+from outlast.participants.manager import Envelope
+from tests import ROOT
+from tests.support.application_contract import client, gate, served
+from tests.support.mariadb_bench import bench as mariadb_bench
+from tests.support.postgres_bank import bank
+from tests.support.postgres_bench import bench as postgres_bench
+from tests.support.sqlite_bench import bench as sqlite_bench
+
+pytest_plugins = ["tests.support.postgres", "tests.support.mariadb_fixtures"]
+
+__all__ = ["bank", "client", "gate", "mariadb_bench", "postgres_bench", "served", "sqlite_bench"]
+
+
+def example(page, words):
+    blocks = re.findall(r"^```python\n(.*?)^```$", (ROOT / "docs" / page).read_text(), re.MULTILINE | re.DOTALL)
+    (code,) = [each for each in blocks if words in each]
+    return code
+
+
+def run(code):
+    names = {"__name__": __name__}
+    exec(code, names)
+    return names
+
+
+@pytest.fixture
+def bench(request):
+    return request.getfixturevalue(f"{request.param}_bench")
+
+
+@pytest.mark.parametrize(
+    ("bench", "page"), [("postgres", "POSTGRESQL.md"), ("mariadb", "MARIADB.md")], indirect=["bench"]
+)
+async def test_the_operations_of_each_database_reserve_and_release(bench, page):
+    (table,) = re.findall(r"`(stock\(sku [^`]+)`", (ROOT / "docs" / page).read_text())
+    await bench.sql(f"CREATE TABLE {table}")
+    await bench.sql("INSERT INTO stock VALUES ('tea', 5)")
+    await bench.restart(run(example(page, "def reserve"))["operations"])
+
+    async def send(message):
+        return (await bench.manager.handle([Envelope(message, Stamp(epoch=1))]))[0]
+
+    gid, payload = bench.gid(), b'{"op":"reserve","sku":"tea","quantity":3}'
+    assert json.loads((await send(Do(gid=gid, branch="b", payload=payload))).result) == {"available": 2}
+    assert (await send(Do(gid=bench.gid(), branch="b", payload=payload))).reason == "out_of_stock"
+    assert isinstance(await send(Undo(gid=gid, branch="b")), Acked)
+    assert (await bench.sql("SELECT available FROM stock"))[0][0] == 5
+
+
+async def test_a_declared_operation_can_be_implemented_and_called(sqlite_bench):
+    declared, operations = run(example("CLIENT.md", "@billing.declare")), Operations("billing")
+    invoice = declared["Invoice"]
+
+    @operations.implement(declared["send_invoice"])
+    def send_invoice(branch, account: str, amount: Decimal) -> invoice:
+        return invoice(number=int(amount * 100))
+
+    await sqlite_bench.restart(operations)
+    vote = await sqlite_bench.prepare(sqlite_bench.gid(), **declared["call"].payload)
+    assert json.loads(vote.result) == {"number": 450}
+
+
+async def test_the_retry_loop_repeats_a_transaction_that_has_timed_out(bank, client):
+    loop = example("CLIENT.md", "client.may_retry").replace("...", "await work(tx, tries)")
+    pay = run(f"async def pay(client, work):\n{textwrap.indent(loop, '    ')}    return tries")["pay"]
+    timeouts_s = [1, 60]
+
+    def transaction():
+        return client.transaction(timeout_s=timeouts_s.pop(0), wait="ended")
+
+    async def work(tx, tries):
+        if tries == 1:
+            await client.get(tx.gid, wait="ended")
+        async with tx.enlist("bank", pool) as connection:
+            await connection.execute("UPDATE account SET balance = balance - 10 WHERE name = 'ann'")
+
+    async with bank.pool() as pool:
+        assert await pay(SimpleNamespace(transaction=transaction, may_retry=client.may_retry), work) == 2
+    assert await bank.balance("ann") == 90
