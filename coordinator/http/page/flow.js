@@ -42,15 +42,22 @@ const link = (gid, text) => make("a", { href: `#/tx/${gid}`, "data-key": gid }, 
 
 function table(events) {
   return make("table", {},
-    make("thead", {}, make("tr", {}, ["Published", "Topic", "Publisher", "Subscriber", "Status"].map((name) => (
-      make("th", { scope: "col", class: name === "Published" ? "began" : null }, name)
+    make("thead", {}, make("tr", {}, ["Time", "Topic", "Publisher", "Subscriber", "Status"].map((name) => (
+      make("th", { scope: "col", class: name === "Time" ? "began" : null }, name)
     )))),
     make("tbody", {}, events.map((event) => make("tr", {},
-      make("td", { class: "began" }, clock(event.published_at ?? event.due_at ?? event.began_at, 3)),
+      make("td", { class: "began" }, when(event)),
       make("td", {}, event.gid ? link(event.gid, event.topic) : event.topic),
       make("td", {}, event.publisher),
       make("td", {}, event.listener ?? "nobody"),
       make("td", {}, what(event))))));
+}
+
+/** The time of publication is known only while the event is in the outbox, so each time says what it means. */
+function when(event) {
+  if (event.published_at) return `published ${clock(event.published_at, 3)}`;
+  if (event.due_at) return `due ${clock(event.due_at, 3)}`;
+  return event.began_at ? `sent ${clock(event.began_at, 3)}` : "";
 }
 
 function what(event) {

@@ -511,6 +511,7 @@ async def test_the_cause_of_a_failure_is_shown(tab: Tab, node: RunningNode, scri
         await tab.run(f"location.hash = '#/{view}'")
         await tab.sees(heading)
         await tab.sees("operation_failed (KeyError: 'sku')")
+    await tab.until("document.querySelector('#transaction td.began').textContent.startsWith('sent ')")
     scripted.rule = saying({"code": "unavailable", "cause": "database_unreachable"}, 503)
     await tab.click("All transactions")
     await tab.sees("1 participant down")
