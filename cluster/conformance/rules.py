@@ -32,7 +32,7 @@ class Rule(Enum):
     BELOW_FLOOR = 19, "Acknowledge decisions below the floor", _TWO_PHASE
     COMPENSATION = 20, "Compensate a step that is done", _SAGAS
     EMPTY_COMPENSATION = 21, "Record the compensation of an unknown step, and change nothing else", _SAGAS
-    HALT = 22, "Answer a halt from the record", _SAGAS
+    HALT = 22, "Report the recorded state on a halt", _SAGAS
     RETRY_STEPS = 23, "Do not record a failed attempt that will be retried", _SAGAS
     OPEN_SAGAS = 24, "Keep the steps of open sagas", _SAGAS
     ENDED_SAGAS = 25, "Refuse the steps of ended sagas", _SAGAS

@@ -90,7 +90,7 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
             by_hand = f"{'' if stuck else 'wait until it is stuck, and '}{give_up}"
             by_hand += f" (this includes all {len(covers)} events of this batch)"
         elif stuck and each["for"] == "step":
-            by_hand = f"{give_up}; or give up only this event: {resolve} --commit --note '...'"
+            by_hand = f"{give_up}; or skip only this event: {resolve} --commit --note '...'"
     said = each["trouble"] or "no answer"
     first = (
         f"fix the cause in {participant}. Outlast retries within a minute, and shows the last error until then. If you "

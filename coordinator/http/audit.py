@@ -78,7 +78,7 @@ class Audit:
         self._refusals.labels(code).inc()
         if self._is_on:
             host = _host(transport)
-            self._limiter.warn(host, f"{caller.name} {code}", f"{caller.name} is refused {what}, from {host}: {code}")
+            self._limiter.warn(host, f"{caller.name} {code}", f"{caller.name} was denied {what}, from {host}: {code}")
 
 
 def _host(transport: asyncio.BaseTransport | None) -> str:

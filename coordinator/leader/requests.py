@@ -697,7 +697,8 @@ class Requests:
 
 def _cannot_cover(key: str, holder: Transaction) -> Unprocessable:
     return Unprocessable(
-        f"the key {key!r} in covers belongs to {holder.gid}; no transaction was started", code="idempotency_key_reused"
+        f"the key {key!r} is listed in covers, but is already used by {holder.gid}; no transaction was started",
+        code="idempotency_key_reused",
     )
 
 

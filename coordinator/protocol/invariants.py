@@ -189,7 +189,7 @@ def _saga_violations(txn: Transaction) -> Iterator[str]:
         if txn.ended_at is not None and txn.decision is Decision.ABORT and _has_effect(branch):
             yield f"ended although {name} is not undone"
         if txn.ended_at is not None and branch.payload is not None:
-            yield f"the payload of {name} has outlived the end"
+            yield f"the payload of {name} is still stored after the transaction ended"
         over = branch.vote is _UNDONE or (txn.decision is Decision.COMMIT and _is_over(branch))
         if txn.ended_at is None and branch.payload is None and not over:
             yield f"the payload of {name} is gone too early"
@@ -211,7 +211,7 @@ def _owed_to_saga(txn: Transaction, effects: Collection[Effect]) -> Iterator[str
             case Halt() if txn.closing is None or branch.kind is not StepKind.PIVOT:
                 yield f"{name} is asked what it is, and is no pivot of a saga that is to be undone"
             case Undo() if txn.decision is not Decision.ABORT or branch.kind not in (StepKind.STEP, StepKind.PIVOT):
-                yield f"{name} is owed an undo, and is not to be undone"
+                yield f"{name} has a pending compensation, but must not be compensated"
             case Do() if txn.decision is Decision.ABORT or (txn.decision is None and txn.closing is not None):
                 yield f"{name} is owed although the saga is to be undone"
             case Do() if branch.kind is StepKind.RETRY and txn.decision is None:

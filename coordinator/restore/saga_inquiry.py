@@ -242,7 +242,7 @@ class SagaInquiry:
             result = None if row is None else row.result
             left -= len(result or b"")
             if left < 0 and result is not None:
-                fault = f"result_too_large: {len(result)} bytes are too many for this saga ({limit})"
+                fault = f"result_too_large: {len(result)} bytes exceed this saga's limit ({limit})"
                 votes.append(replace(vote, reason=fault))
             else:
                 votes.append(vote if result is None else replace(vote, result=result))

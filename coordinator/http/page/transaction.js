@@ -57,7 +57,7 @@ function summary(txn) {
   const names = listed([...new Set(txn.branches.map((branch) => branch.participant).filter(Boolean))]);
   const what = `${kind}${names && ` across ${names}`}.`;
   if (txn.decision === null) {
-    return [`${what} It is not decided yet, and began `, age(txn.started_at, "", " ago"), `.${outlook(txn)}`];
+    return [`${what} It is still undecided. It began `, age(txn.started_at, "", " ago"), `.${outlook(txn)}`];
   }
   const how = txn.decision === "commit" ? "Committed" : "Aborted";
   const why = txn.reason ? `: ${txn.reason}` : "";

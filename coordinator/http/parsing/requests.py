@@ -75,7 +75,9 @@ def new_transaction(body: Mapping[str, Any], limits: Limits) -> tuple[Transactio
     """The transaction and `wait` of a `POST /v1/transactions`. Raises `Unprocessable`, `TooLarge`."""
     only(body, ("protocol", "branches", "timeout_s", "wait", "retry_errors", "covers"), "the body")
     if not body:
-        raise Unprocessable("the body is empty; send a JSON object with the field branches", code="no_branches")
+        raise Unprocessable(
+            "the body is empty or has no fields; send a JSON object with the field branches", code="no_branches"
+        )
     protocol = _protocol(body, _PROTOCOLS)
     is_saga = protocol == SAGA
     branches = _branches(body.get("branches"), limits, is_saga=is_saga)

@@ -237,7 +237,7 @@ async def test_the_report_shows_the_shortest_sequence_the_expectation_and_the_se
     report = await checked(Faulty("does not record a halt"), refused=None)
     text = re.sub(r"check-\d+-\d+", "GID", "\n".join(report.lines()))
     assert text.startswith(
-        "BROKEN  rule 22: Answer a halt from the record\n"
+        "BROKEN  rule 22: Report the recorded state on a halt\n"
         "  case:     halt, do\n"
         "    halt GID -> refused (no)\n"
         "    do GID -> done\n"

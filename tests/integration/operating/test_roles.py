@@ -610,11 +610,11 @@ async def test_the_audit_log_names_callers_and_holds_no_secrets(
         f"eve requests POST /v1/transactions/{gid}/resolve, from",
         f"eve requests POST /v1/transactions/{gid}/abort, from",
         f"(signed link) requests POST {step}/complete, from 127.0.0.1, forwarded by n2",
-        "(anonymous) is refused a request for an unknown route, from 127.0.0.1: unauthorized",
+        "(anonymous) was denied a request for an unknown route, from 127.0.0.1: unauthorized",
         "eve gets 404 for DELETE /v1/participants/a%0Dforged",
     ):
         assert line in text
-    assert text.count("web is refused GET /v1/backup, from 127.0.0.1: not_permitted") == 1
+    assert text.count("web was denied GET /v1/backup, from 127.0.0.1: not_permitted") == 1
     secrets = [
         TOKEN,
         "private",
