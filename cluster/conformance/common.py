@@ -13,6 +13,7 @@ from outlast.coordinator.protocol.messages import Gid, Pending, Prepared, Refuse
 
 from ..http_client import Caller, Unreachable
 from .model import SAGAS, TWO_PHASE, Protocol
+from .orders import expect_one_result
 from .player import BRANCH, Branch, Player, Response
 from .rules import Broken, CannotCheck, Rule, Skipped, Unsupported
 
@@ -176,6 +177,22 @@ async def lost_response(player: Player, protocol: Protocol) -> None:
     except Broken as broken:  # the same message has a valid response when it has these fields
         raise Broken(rule, f"the {protocol.rollback} succeeds, using only the participant's own record") from broken
     await player.expect_change(rule, before, 0 * before)
+
+
+async def failover(player: Player, protocol: Protocol) -> None:
+    """A new leader sends the work again, and then ends the branch. The higher epoch must not change the record."""
+    rule, accepted = Rule.IDEMPOTENCE, player.accepted[protocol]
+    for commits in (False, True) if accepted == "prepared" else (False,):
+        player.transcript.clear()
+        branch, before = player.branch(), await player.look()
+        first = await player.expect(rule, accepted, protocol.work, branch)
+        player.new_epoch()
+        expect_one_result(rule, [first, await player.expect(rule, accepted, protocol.work, branch)])
+        if commits:
+            await player.expect(rule, "committed", "commit", branch)
+        else:
+            await player.roll_back(rule, protocol, branch)
+        await player.expect_change(rule, before, commits * player.units[protocol])
 
 
 async def large_requests(player: Player, protocol: Protocol) -> None:

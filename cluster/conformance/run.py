@@ -199,6 +199,7 @@ def _cases(player: Player, protocol: Protocol, node: StandInNode | None) -> Iter
     if protocol is SAGAS or player.reserves:
         yield case("records", f"an {protocol.rollback} of lost work", Rule.LOST_RECORDS, shared(common.lost_record))
     yield case("large requests", f"large requests for {protocol.name}", Rule.RESPONSES, shared(common.large_requests))
+    yield case("epochs", f"a {work} that a new leader repeats", Rule.IDEMPOTENCE, shared(common.failover))
     yield case("epochs", f"a {work} from a former leader", Rule.STALE_WORK, shared(common.stale_work))
     title = f"{' or '.join(protocol.calls[1:])} from a former leader, or with epoch 0"
     yield case("epochs", title, Rule.STALE_DECISIONS, shared(common.stale_decisions))

@@ -190,6 +190,8 @@ class Faulty:
         is_step = call in ("do", "undo", "halt")
         is_unlocked = self.fault == ("does not lock steps" if is_step else "does not lock branches")
         async with nullcontext() if is_unlocked else self._locks[name, key]:
+            if message["epoch"] > cluster.epoch and self.fault == f"loses the hold when a new leader repeats a {call}":
+                self._holds.discard(self._hold(message))
             self._observe(cluster, message)
             fenced = {"ignores epochs": (), "fences halts": ("prepare", "do", "halt")}.get(
                 self.fault, ("prepare", "do")

@@ -26,6 +26,7 @@ FAULTS = {
     "does not lock branches": Rule.LOCKING,
     "does not lock steps": Rule.LOCKING,
     "reserves twice": Rule.IDEMPOTENCE,
+    **{f"loses the hold when a new leader repeats a {call}": Rule.IDEMPOTENCE for call in ("prepare", "do")},
     "recomputes results": Rule.IDEMPOTENCE,
     "does not record pivot steps": Rule.IDEMPOTENCE,
     "does not record retry steps": Rule.IDEMPOTENCE,
