@@ -16,20 +16,24 @@ REMEMBERED_LIMIT: Final = 10_000
 """The number of branches whose exception is remembered. Beyond it, the oldest is dropped."""
 
 
-class _Exception(NamedTuple):
+class ExceptionSummary(NamedTuple):
     """Text only, because an exception would keep its frames and their variables alive."""
 
     kind: str
     message: str
 
+    def text(self, *, with_message: bool) -> str:
+        """The class, and optionally the message, on one line."""
+        return one_line(f"{self.kind}: {self.message}" if with_message and self.message else self.kind)
 
-_exceptions: Final[dict[BranchId, _Exception]] = {}
+
+_exceptions: Final[dict[BranchId, ExceptionSummary]] = {}
 _lock: Final = threading.Lock()
 """SQLite's operations run in other threads than the server."""
 
 
-def remember(key: BranchId, error: BaseException) -> None:
-    """Records `error` as the branch's latest exception."""
+def summarize(error: BaseException) -> ExceptionSummary:
+    """Returns the exception's class name and message."""
     kind = type(error)
     name = kind.__qualname__.rpartition("<locals>.")[2]
     if kind.__module__ not in ("builtins", "__main__"):
@@ -38,9 +42,15 @@ def remember(key: BranchId, error: BaseException) -> None:
         message = str(error)[:EXCEPTION_LENGTH]
     except Exception as failure:  # noqa: BLE001  # the application's own __str__ must not fail the whole batch
         message = f"(its __str__ raised {type(failure).__name__})"
+    return ExceptionSummary(name, message)
+
+
+def remember(key: BranchId, error: BaseException) -> None:
+    """Records `error` as the branch's latest exception."""
+    summary = summarize(error)
     with _lock:
         _exceptions.pop(key, None)
-        _exceptions[key] = _Exception(name, message)
+        _exceptions[key] = summary
         if len(_exceptions) > REMEMBERED_LIMIT:
             del _exceptions[next(iter(_exceptions))]
 
@@ -49,6 +59,4 @@ def described(key: BranchId, *, with_message: bool) -> str | None:
     """Returns the class of the branch's latest exception, and optionally its message. None if there is none."""
     with _lock:
         found = _exceptions.get(key)
-    if found is None:
-        return None
-    return one_line(f"{found.kind}: {found.message}" if with_message and found.message else found.kind)
+    return None if found is None else found.text(with_message=with_message)

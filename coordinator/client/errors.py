@@ -112,3 +112,9 @@ class TransactionAborted(Definite):
         self.reason = result.reason
         self.retryable = result.retryable
         self.tries_left = result.tries_left
+        for branch in result.branches:
+            if branch.exception is not None:
+                self.add_note(
+                    f"Branch {branch.name} raised {branch.exception}. "
+                    f"The traceback is in the log of participant {branch.participant}."
+                )

@@ -57,6 +57,7 @@ from outlast.coordinator.protocol.messages import (
 from outlast.coordinator.protocol.record import replace
 
 from ..blockers import LOCKED
+from ..failed_operations import summarize
 from ..manager import BranchId, CallsOff, Envelope, LimitsWork, ResourceManager, Unavailable
 from ..rules.branch import ABORTED_REASON
 from ..rules.step import UNDONE_REASON
@@ -352,8 +353,10 @@ class Intake:
             for outcome in batch:
                 outcome.cause = error.cause
             self._lost()
-        except Exception:  # noqa: BLE001  # whatever a manager raises, all are answered
+        except Exception as error:  # noqa: BLE001  # whatever a manager raises, all are answered
             _log.exception("the outcome of a batch of %d is unknown: its resource manager failed", len(batch))
+            for outcome in batch:
+                outcome.exception_class = summarize(error).text(with_message=False)
             self._lost()
         except asyncio.CancelledError:
             self._work_soon()  # by another worker

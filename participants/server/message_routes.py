@@ -155,7 +155,7 @@ class Messages:
         key, answer = asked.key, asked.answer
         if answer is None:
             if asked.told:
-                return self._said(unavailable(asked.cause))
+                return self._said(unavailable(asked.cause, asked.exception_class))
             answer = Pending(gid=key.gid, branch=key.branch)
         status, body = answer_to_wire(asked.envelope.message, answer)
         if body.get("reason") == OPERATION_FAILED:

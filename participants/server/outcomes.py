@@ -18,6 +18,8 @@ class Outcome(Struct, eq=False):
 
     expires: the coordinator's deadline, on the loop's clock.
     cause: why the outcome is unknown, if the manager said so.
+    exception_class: what the manager raised instead of answering. The message is omitted, because it may hold secrets,
+        and a node can quote this response in the stored reason for an abort.
     then: callbacks that run when the answer is set.
     """
 
@@ -27,6 +29,7 @@ class Outcome(Struct, eq=False):
     answer: Answer | None = None
     told: bool = False
     cause: Cause | None = None
+    exception_class: str | None = None
     then: list[Callable[[], None]] = field(default_factory=list)
 
     def tell(self, answer: Answer | None) -> None:

@@ -44,8 +44,11 @@ UNAVAILABLE: Final = Problem(
 )
 
 
-def unavailable(cause: Cause | None) -> Problem:
+def unavailable(cause: Cause | None, exception_class: str | None = None) -> Problem:
     """Returns the error for an unknown outcome. Older nodes ignore the cause, but quote the detail."""
+    if exception_class is not None:
+        detail = f"the participant raised {exception_class}, so the outcome is unknown; its log has the traceback"
+        return Problem(503, "unavailable", detail)
     if cause is None:
         return UNAVAILABLE
     return Problem(503, "unavailable", f"{cause.text}, so the outcome is unknown; retry", cause)

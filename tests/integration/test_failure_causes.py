@@ -6,12 +6,13 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from outlast import Branch, Client, Operations, Saga
+from outlast import Branch, Client, Operations, Saga, TransactionAborted
 from outlast.cluster.commands.tx.output import print_transaction
 from outlast.cluster.doctor import cluster, participants
 from outlast.cluster.doctor.findings import Report
 from outlast.cluster.http_client import Caller
 from outlast.participants.mariadb import MariaDbManager
+from outlast.participants.per_branch import Held, PerBranchManager
 from outlast.participants.postgres import PostgresManager
 from outlast.participants.server import start
 from outlast.participants.settings import ServerSettings
@@ -108,6 +109,11 @@ async def test_exceptions_are_shown_and_their_messages_only_after_opting_in(node
         assert [(each.reason, each.exception) for each in txn.branches] == [
             ("operation_failed", f"LookupError{suffix}")
         ]
+        with pytest.raises(TransactionAborted) as raised:
+            txn.raise_for_abort()
+        assert raised.value.__notes__ == [
+            f"Branch seats raised LookupError{suffix}. The traceback is in the log of participant seats."
+        ]
         saga = await client.submit(saga_of("book", "pay", retry_errors=False), timeout_s=60)
         shown = await waits_with(node, saga.gid, "operation_failed")
     assert [each["exception"] for each in shown["waiting_for"]] == [f"ZeroDivisionError{suffix}"]
@@ -116,6 +122,33 @@ async def test_exceptions_are_shown_and_their_messages_only_after_opting_in(node
     assert f"operation_failed (LookupError{suffix})" in printed
     assert f"to compensate the step seats: operation_failed (ZeroDivisionError{suffix})" in printed
     assert (SECRET in str(shown)) == opted_in
+
+
+async def test_an_exception_in_an_adapters_commit_is_named_without_its_message(node, tmp_path):
+    repaired = asyncio.Event()
+
+    class Cards(PerBranchManager):
+        async def prepare(self, branch, payload):
+            return Held()
+
+        async def commit(self, branch):
+            if not repaired.is_set():
+                raise KeyError(SECRET)
+
+        async def abort(self, branch): ...
+
+    server = await start(Cards(tmp_path / "cards.db"), settings=ServerSettings(exception_messages=True))
+    try:
+        await node.register("cards", server.url, batch=True)
+        async with Client([node.url]) as client:
+            txn = await client.submit([Branch("cards", {})], timeout_s=60)
+            detail = "the participant raised KeyError, so the outcome is unknown; its log has the traceback"
+            shown = await waits_with(node, txn.gid, f"commit was answered with status 503: {detail!r}")
+            assert SECRET not in str(shown)
+            repaired.set()
+            assert (await client.get(txn.gid, wait="ended")).state == "committed"
+    finally:
+        await server.stop()
 
 
 async def test_a_retried_step_keeps_its_exception_after_the_saga_is_aborted(node, seats):
