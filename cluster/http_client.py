@@ -167,7 +167,7 @@ class Caller:
                 self._heard.add(_origin(url))
                 return answer
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
-            raise await self._unreachable(url, error, f"did not answer within {within_s:.3g} s") from error
+            raise await self._unreachable(url, error, f"did not respond within {within_s:.3g} s") from error
 
     def _session_for(self, url: str) -> aiohttp.ClientSession:
         """The session for `url`. Raises `Unverified` if the token must not be sent there."""
@@ -325,7 +325,7 @@ def _conclusive(answer: ApiResponse, *, perhaps_done: bool) -> ApiResponse:
     """
     refuses = answer.status >= 400 and answer.status != 503
     if perhaps_done and refuses and not rules_out_earlier_tries(answer.status, answer.code):
-        raise Unreachable(f"{_EARLIER_TRY}; then a node said: {answer.trouble}")
+        raise Unreachable(f"{_EARLIER_TRY}; then a node responded: {answer.trouble}")
     is_definite_503 = answer.status == 503 and not may_have_been_done(answer.status, answer.code)
     if perhaps_done and is_definite_503 and isinstance(answer.body, dict):
         detail = f'{_EARLIER_TRY}; the last attempt got the response "{answer.trouble}"'

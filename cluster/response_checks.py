@@ -241,7 +241,7 @@ def awaited(each: dict[str, Any]) -> str:
                 "step": f"{each['participant']} to run the step {each['branch']}",
                 "undo": f"{each['participant']} to compensate the step {each['branch']}",
             }.get(what, f"{what} {of}")
-            down = f"; the participant has not answered since {each['down_since']}" if each["down_since"] else ""
+            down = f"; the participant has not responded since {each['down_since']}" if each["down_since"] else ""
             trouble = f": {with_exception(each['trouble'], each)}" if each["trouble"] else ""
             tries = f", tried {each['tries']} times since {each.get('since')}" if each.get("tries") else ""
             stuck = f" (stuck{tries})" if each.get("stuck") else ""

@@ -88,7 +88,7 @@ def read_callers(path: Path) -> Callers:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
         raise ConfigError(f"{path} must be text in UTF-8") from error
-    require(not mode & 0o002, f"every user of this machine can change {path}; run `chmod o-w {quote(str(path))}`")
+    require(not mode & 0o002, f"any user of this machine can change {path}; run `chmod o-w {quote(str(path))}`")
     try:
         return parse_callers(text)
     except ConfigError as error:

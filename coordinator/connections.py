@@ -345,7 +345,7 @@ class _Connection(asyncio.Protocol):
             return
         self._size += len(data)
         if self._size > self._most + _MAX_HEADERS_BYTES:
-            self._fail(PostFailed(f"an answer of more than {self._most} bytes"))
+            self._fail(PostFailed(f"the response exceeds {self._most} bytes"))
             return
         is_first = self._size == len(data)
         if is_first:
@@ -359,7 +359,7 @@ class _Connection(asyncio.Protocol):
         try:
             self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
-            self._fail(PostFailed(f"the answer is not HTTP: {error!r:.200}"))
+            self._fail(PostFailed(f"the response is not HTTP: {error!r:.200}"))
             return
         if is_first and self._answer is None and self.reusable:
             status, content_type, body = answer.result()

@@ -339,9 +339,9 @@ def _refusal_from_wire(message: Request, body: dict[str, Any]) -> Refused:
     # Many libraries write null for a field that is left out.
     reason, retryable = body.get("reason"), body.get("retryable")
     if not isinstance(reason, str | None):
-        raise Malformed("a refusal whose reason is not a string")
+        raise Malformed("a refusal whose `reason` is not a string")
     if not isinstance(retryable, bool | None):
-        raise Malformed("a refusal whose field retryable is not a boolean")
+        raise Malformed("a refusal whose `retryable` is not a boolean")
     reason = "no reason given" if reason is None else _text(reason)
     return Refused(gid=message.gid, branch=message.branch, reason=reason, retryable=bool(retryable))
 
@@ -366,7 +366,7 @@ def _step_from_wire(message: Do | Halt, body: dict[str, Any]) -> Answer:
         return Pending(gid=gid, branch=branch, reason=refusal.reason) if may_pass else refusal
     if state == "started":
         return Started(gid=gid, branch=branch)
-    raise Malformed(f"state {shown(state)} in the answer for a step")
+    raise Malformed(f"state {shown(state)} in the response to a step")
 
 
 def _text(reason: str) -> str:

@@ -416,7 +416,7 @@ async def _status(arguments: argparse.Namespace) -> int:
         print(f"cluster {cluster.name}, " + ("no leader" if leader is None else f"{leader.node} leads"))
         lines = []
         for row in rows:
-            role = role_name(row["role"]) or ("does not answer" if row["state"] == "running" else "")
+            role = role_name(row["role"]) or ("not responding" if row["state"] == "running" else "")
             detail = f"epoch {row['epoch']}, {row['in_flight']} in flight" if row["role"] else ""
             detail = "; ".join(filter(None, (detail, *remarks(seen.get(row["id"], row), view), row["trouble"])))
             lines.append((row["id"], row["url"], _state(row), role, detail))

@@ -59,7 +59,7 @@ async def _list(arguments: argparse.Namespace, caller: Caller) -> int:
     for row in found["participants"]:
         state = row["trouble"] or row.get("cluster_name_reused") or _failures(row) or "no known problems"
         if not row["reachable"]:
-            state = f"has not answered since {row.get('down_since')}" + (f": {state}" if row["trouble"] else "")
+            state = f"has not responded since {row.get('down_since')}" + (f": {state}" if row["trouble"] else "")
         owed = f"; {row['owed']} message{'' if row['owed'] == 1 else 's'} pending" if row["owed"] else ""
         rows.append((row["name"], row["url"], f"{state}{owed}"))
     for line in table(rows, at_least=(19, 39)):

@@ -378,8 +378,8 @@ async def _trouble_with(url: str, token: str | None, ca: Path | None) -> str:
         async with Caller(token=token, ca=ca) as caller:
             answer = await caller.once("GET", f"{url}/v1/cluster", within_s=_LOOK_S)
     except Unreachable:
-        return "does not answer"
-    return f"rejects this participant ({answer.trouble})" if answer.status in (401, 403) else "does not answer"
+        return "is not responding"
+    return f"rejects this participant ({answer.trouble})" if answer.status in (401, 403) else "is not responding"
 
 
 async def _look(urls: Sequence[str], token: str | None, ca: Path | None, stop: asyncio.Event) -> dict[str, Any]:

@@ -326,7 +326,7 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
             "node_down",
             f"the node rejects the doctor's token: {node.trouble}"
             if node.rejects_token
-            else f"the node does not answer: {node.trouble}; the cluster needs {majority} of its {size} nodes",
+            else f"the node is not responding: {node.trouble}; the cluster needs {majority} of its {size} nodes",
             _remedy_for_silence(node, is_learner=node.url in learners),
         )
     yield from _clocks(said)
@@ -467,7 +467,7 @@ def _participants(facts: ClusterFacts, limit_s: float) -> Iterable[Finding]:
             code="participant_down",
             where=f"participant {each['name']}",
             what=(
-                f"the leader cannot reach it at {each['url']}: {each['trouble']}; "
+                f"the leader cannot reach the participant at {each['url']}: {each['trouble']}; "
                 f"{each['owed']} {'message is' if each['owed'] == 1 else 'messages are'} waiting for it"
             ),
             todo=f"{remedy}; the waiting messages are then sent immediately{_rename_caution(each, facts)}",
@@ -504,7 +504,7 @@ def in_flight(txn: Mapping[str, Any], now: float) -> InFlight:
         state=txn["state"],
         started_at=txn["started_at"],
         age_s=max(0.0, round(now - started, 3)),
-        why=tuple(f"waits for {each}" for each in why),
+        why=tuple(f"waiting for {each}" for each in why),
     )
 
 
@@ -544,7 +544,7 @@ def restart(facts: ClusterFacts) -> Restart:
         return Restart(helps=False, why="there is no leader although all nodes respond: they cannot reach each other")
     if facts.unfinished is None:
         if not any(node.says and node.says["node"] == facts.leader for node in facts.nodes):
-            why = f"the leader {facts.leader} does not answer. If you stop it, another node takes over"
+            why = f"the leader {facts.leader} is not responding. If you stop it, another node takes over"
             return Restart(helps=True, why=why)
         return Restart(helps=False, why=f"the leader is running, but listing its transactions failed: {facts.trouble}")
     if not facts.unfinished:
@@ -561,7 +561,7 @@ def restart(facts: ClusterFacts) -> Restart:
     if decided:
         parts.append("a restart cannot change a decision that has been made")
     if down:
-        parts.append(f"{', '.join(down)} would not answer a new leader either")
+        parts.append(f"{', '.join(down)} would not respond to a new leader either")
     if contradicting:
         parts.append(f"{', '.join(contradicting)} would contradict a new leader too")
     if len(decided) < len(facts.unfinished):

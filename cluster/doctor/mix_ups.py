@@ -18,7 +18,7 @@ def changed_databases(registered: Iterable[Mapping[str, Any]], now: float) -> It
                 severity=Severity.WARNING,
                 code="database_changed",
                 where=f"participant {each['name']}",
-                what="it has switched to another database; an ALARM in the leader's log names both",
+                what="the participant has switched to another database; see the ALARM in the leader's log",
                 todo=(
                     "unless you have moved its data, check whether it has the wrong DSN, has lost its disk, or shares "
                     "its name with another instance (`outlast help TROUBLESHOOTING`); this finding clears after an hour"

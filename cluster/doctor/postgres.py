@@ -250,7 +250,7 @@ def judge(
                     where=facts.where,
                     what=f"{held.gid} has held back VACUUM for {held.xids} transactions; the server will stop "
                     "before transaction IDs run out",
-                    todo="end the branch as its other finding describes, and then run VACUUM",
+                    todo="end the branch as described in the other finding about it, and then run VACUUM",
                     about=(held.gid,),
                 )
             )

@@ -147,7 +147,7 @@ def _says(branch: PreparedBranch, status: TransactionStatus) -> str:
             ended = "confirmed" if status.decision == "commit" else "cancelled"
             return f"the cluster has decided to {status.decision}, but the reservation has not been {ended} yet"
         case GidStatus.DECIDED:
-            return f"the cluster has decided to {status.decision}, and the branch has not done so yet"
+            return f"the cluster has decided to {status.decision}, but the branch has not applied that decision yet"
         case GidStatus.IN_FLIGHT:
             return "the cluster has not decided yet"
         case GidStatus.UNKNOWN:

@@ -63,7 +63,7 @@ class Activity:
             waits = driver.waiting_for(txn) or ()
             if not self._awaits_a_person(txn, waits):
                 why = "; ".join(_reason(txn, each) for each in waits)
-                yield f"{txn.gid} is {txn.state.value}" + (f" and waits for {why}" if why else "")
+                yield f"{txn.gid} is {txn.state.value}" + (f" and is waiting for {why}" if why else "")
 
     def _awaits_a_person(self, txn: Transaction, waits: Sequence[Waiting]) -> bool:
         """Whether a saga cannot go on until someone completes one of its steps."""

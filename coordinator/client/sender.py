@@ -193,7 +193,7 @@ class Sender:
             why = why_unanswered(cause) + ("" if distrusted else hint)
             return Failed(f"{url}: {why}", done=False, gone=True, distrusted=distrusted)
         if isinstance(error, NotAnswered):
-            return Failed(f"{url} did not answer within {timeout_s:.3g} s", done=True)
+            return Failed(f"{url} did not respond within {timeout_s:.3g} s", done=True)
         is_known = self._heard or url.startswith("https")
         perhaps = "" if is_known else "; if the node uses TLS, its URL must start with https"
         hint = self._certificate_hint() if url.startswith("https") else ""

@@ -88,7 +88,7 @@ class Metrics:
         )
         self.keys_ratio = gauge(
             "outlast_keys_ratio",
-            "Fraction in use of the memory for idempotency keys of expired transactions; at 1, keys expire early",
+            "How full the store for idempotency keys of expired transactions is; at 1, keys expire early",
         )
         self.leader = gauge("outlast_leader", "1 if this node is the leader")
         self.ready = gauge("outlast_ready", "1 if this node knows the leader and has caught up with it")

@@ -93,7 +93,7 @@ def filled(
     if only is not None and not texts:
         return payload
     if len(text) > most:
-        raise Oversized(f"with its results the payload has {len(text)} bytes, but the limit is {most}")
+        raise Oversized(f"with earlier results filled in, the payload has {len(text)} bytes, but the limit is {most}")
     if nested_too_deeply(text):
         raise Misread(f"with earlier results filled in, the payload is nested more than {MAX_NESTING} deep")
     return text

@@ -118,7 +118,7 @@ class ParticipantQueries:
         ours = Counter(row.gid for row in rows if self._ledger.own_gid(row.gid) is not None)
         for row in rows:
             if row.gid in ours and not valid_participant(row.branch):
-                raise NoAnswer("GET /branches was answered with an invalid branch name")
+                raise NoAnswer("GET /branches returned an invalid branch name")
             if row.gid in ours and (level := level_of_name(row.branch)) > self._ledger.level:
                 raise NoAnswer(
                     f"it holds the branch {row.branch!r} of {row.gid}, and such names need level {level}, but this "
@@ -191,9 +191,9 @@ def _object(raw: bytes, what: str) -> dict[str, Any]:
     try:
         body = json_value(raw)
     except Malformed as error:
-        raise NoAnswer(f"{what} was answered with invalid JSON: {error}") from error
+        raise NoAnswer(f"{what} returned invalid JSON: {error}") from error
     if not isinstance(body, dict):
-        raise NoAnswer(f"{what} was answered with JSON that is not an object")
+        raise NoAnswer(f"{what} returned JSON that is not an object")
     return body
 
 
@@ -208,7 +208,7 @@ def _rows(body: dict[str, Any]) -> list[ListedBranch]:
             case {"gid": str(gid), "branch": str(branch), "state": str(state)}:
                 found.append(ListedBranch(gid, branch, state, _step(row), _result(row), why_result_lost(row)))
             case _:
-                raise NoAnswer("GET /branches was answered with a malformed branch")
+                raise NoAnswer("GET /branches returned a malformed branch")
     if len({(row.gid, row.branch) for row in found}) != len(found):
         raise NoAnswer("GET /branches returned the same branch twice")
     return found
@@ -232,7 +232,7 @@ def _step(row: Mapping[str, Any]) -> RecordedStep | None:
     after, deciding = row.get("after") or [], row.get("deciding")
     deciding = 1 if deciding is None else whole(deciding)
     if kind is None or not isinstance(after, list) or deciding is None:
-        raise NoAnswer("GET /branches was answered with a malformed saga step")
+        raise NoAnswer("GET /branches returned a malformed saga step")
     if not all(isinstance(name, str) for name in after):
-        raise NoAnswer("GET /branches was answered with a step whose `after` is not a list of names")
+        raise NoAnswer("GET /branches returned a step whose `after` is not a list of names")
     return RecordedStep(name=row["branch"], state=row["state"], kind=kind, after=tuple(after), deciding=deciding)

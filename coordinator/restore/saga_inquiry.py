@@ -123,7 +123,7 @@ class SagaInquiry:
         for text in sagas:
             gid = self._ledger.own_gid(text) if isinstance(text, str) else None
             if gid is None or not last < gid.number <= lost.high:
-                raise NoAnswer("GET /branches was answered with a saga that is malformed, out of order or out of range")
+                raise NoAnswer("GET /branches returned a saga that is malformed, out of order or out of range")
             last = gid.number
             if self._ledger.at(last) is None:
                 self._unseen.add(text)

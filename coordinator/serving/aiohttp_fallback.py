@@ -135,7 +135,7 @@ class FallbackConnection(web.RequestHandler):
 def _status_and_detail(error: HttpProcessingError) -> tuple[int, str]:
     """The status and message for a parse error. The parser's message is cut before it quotes the input."""
     if isinstance(error, LineTooLong):
-        return 431, "the request line, or a header, is too long"
+        return 431, "the request line or a header is too long"
     if isinstance(error, InvalidURLError):
         return 400, "this is not an HTTP request: its target is not a URL"
     lines = str(error.message).strip().splitlines()

@@ -34,7 +34,7 @@ class MethodCaller:
     async def call(self, owner: object, name: str, key: BranchId, *arguments: Any) -> Any:
         """Calls a method with `key` and `arguments`. Raises a retryable `Refuse` if it cannot be called now."""
         if key in self._stuck:
-            raise Refuse("busy: an earlier call for this branch exceeded its time limit and still runs", retryable=True)
+            raise Refuse("busy: an earlier call for this branch has timed out, but is still running", retryable=True)
         method = getattr(owner, name)
         if name not in self._placements:
             self._placements[name] = placement_of(method, self._threads)

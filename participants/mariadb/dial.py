@@ -90,7 +90,7 @@ def _not_connected(
     greeting = getattr(connection, "server_version", None)
     name = (flavor_of(greeting) if greeting else address.flavor).name
     if isinstance(error, TimeoutError):
-        return unreachable(f"{name} did not answer within {settings.connect_within_s:g} s")
+        return unreachable(f"{name} did not respond within {settings.connect_within_s:g} s")
     offered = getattr(connection, "server_capabilities", 0)
     if first and greeting and address.tls is not None and not offered & CLIENT.SSL:
         return Misconfigured(f"{address} does not support TLS: enable TLS on the server, or change the DSN")

@@ -135,7 +135,7 @@ def require_one_primary(survey: Survey) -> None:
         )
     elif survey.primaries and survey.unreachable:
         _log.warning(
-            "%s did not answer; if a standby there has been promoted, this participant is about to use the old primary",
+            "%s did not respond; if a standby there has been promoted, this participant will use the old primary",
             ", ".join(map(str, survey.unreachable)),
         )
 

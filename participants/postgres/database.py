@@ -112,7 +112,7 @@ class PostgresDatabase(PreparedDatabase):
                     pid,
                     branch,
                     gid,
-                    "it was terminated" if gone else "it was told to terminate, and has not exited yet",
+                    "it was terminated" if gone else "it was asked to terminate, but has not exited yet",
                 )
 
     async def is_at_work(self, gid: Gid, branch: str) -> bool:

@@ -179,7 +179,7 @@ class Dialer:
         except asyncpg.ProtocolViolationError as error:
             raise Misconfigured(f"{POOLER}; the error was: {error}") from None
         except TimeoutError as error:
-            raise unreachable(f"PostgreSQL did not answer within {self._within_s:g} s") from error
+            raise unreachable(f"PostgreSQL did not respond within {self._within_s:g} s") from error
         except (asyncpg.PostgresError, OSError) as error:
             if getattr(error, "sqlstate", None) in (_NO_SUCH_SETTING, _BAD_VALUE):
                 raise Misconfigured(f"PostgreSQL rejected a parameter of the DSN: {error}") from None

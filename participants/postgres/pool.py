@@ -83,7 +83,7 @@ class Pool:
         now = asyncio.get_running_loop().time()
         for connection, until in list(self._lent.items()):
             if until < now and not connection.is_closed():
-                _log.warning("a connection did not answer in time, and was closed")
+                _log.warning("a connection did not respond in time, and was closed")
                 pid = connection.get_server_pid()
                 connection.terminate()
                 self._given_up(pid)

@@ -98,7 +98,7 @@ def test_settle_names_the_exception_of_a_failing_handler(client):
             settle(within_s=0.1)
         if "ValueError" in str(raised.value):
             break
-    assert "waits for the step to.pong at pong (ValueError: out of bounds)" in str(raised.value)
+    assert "waiting for the step to.pong at pong (ValueError: out of bounds)" in str(raised.value)
     assert "ping has undelivered events: 1 for pong" in str(raised.value)
 
 

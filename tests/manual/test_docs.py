@@ -169,11 +169,13 @@ def unknown_names(code):
 
 
 def examples():
-    """Those of two pages stand at the end of a file that `outlast init` has written."""
+    """Two pages extend a file that `outlast init` writes, and one shows an excerpt of the payment adapter."""
+    adapter = (ROOT / "docs/examples/payments/charging.py").read_text()
     for document in DOCUMENTS:
         before = FILES["shop.py"] if document.name in ("QUICKSTART.md", "MIGRATION.md") else ""
         for number, block in enumerate(blocks(document.read_text(), "python"), start=1):
-            yield pytest.param(before + block, id=f"{document.name} {number}")
+            code = adapter if block in adapter else before + block
+            yield pytest.param(code, id=f"{document.name} {number}")
 
 
 @pytest.mark.parametrize("code", list(examples()))

@@ -41,9 +41,8 @@ FILES = {path.name: path.read_text() for path in EXAMPLE.glob("*.py")}
 
 
 def test_the_page_shows_the_adapter_of_the_example():
-    (shown,) = re.findall(r"^`charging\.py`:\n\n```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
-    _docstring, _, code = FILES["charging.py"].partition("\n\n")
-    assert shown == code
+    (shown,) = re.findall(r"^```python\n(class Charging\b.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
+    assert f"\n\n{shown}\n\n" in FILES["charging.py"]
 
 
 class World:

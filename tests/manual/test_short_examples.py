@@ -1,4 +1,4 @@
-"""Runs the examples that no page's walkthrough includes: each database's operations, and two of the client's."""
+"""Runs the examples that no page's walkthrough includes: each database's operations, Flask's, and the client's."""
 
 import json
 import re
@@ -9,10 +9,11 @@ from types import SimpleNamespace
 import pytest
 
 from outlast import Operations
-from outlast.coordinator.protocol.messages import Acked, Do, Stamp, Undo
+from outlast.coordinator.protocol.messages import Abort, Acked, Commit, Do, Stamp, Undo
 from outlast.participants.manager import Envelope
 from tests import ROOT
 from tests.support.application_contract import client, gate, served
+from tests.support.flask_project import flask_project
 from tests.support.mariadb_bench import bench as mariadb_bench
 from tests.support.postgres_bank import bank
 from tests.support.postgres_bench import bench as postgres_bench
@@ -24,13 +25,15 @@ __all__ = ["bank", "client", "gate", "mariadb_bench", "postgres_bench", "served"
 
 
 def example(page, words):
-    blocks = re.findall(r"^```python\n(.*?)^```$", (ROOT / "docs" / page).read_text(), re.MULTILINE | re.DOTALL)
+    blocks = re.findall(
+        r"^```(?:python|text)\n(.*?)^```$", (ROOT / "docs" / page).read_text(), re.MULTILINE | re.DOTALL
+    )
     (code,) = [each for each in blocks if words in each]
     return code
 
 
-def run(code):
-    names = {"__name__": __name__}
+def run(code, **given):
+    names = {"__name__": __name__, **given}
     exec(code, names)
     return names
 
@@ -57,6 +60,26 @@ async def test_the_operations_of_each_database_reserve_and_release(bench, page):
     assert (await send(Do(gid=bench.gid(), branch="b", payload=payload))).reason == "out_of_stock"
     assert isinstance(await send(Undo(gid=gid, branch="b")), Acked)
     assert (await bench.sql("SELECT available FROM stock"))[0][0] == 5
+
+
+@pytest.mark.parametrize(("decision", "state"), [(Commit, "cancelled"), (Abort, "placed")])
+async def test_the_flask_operation_follows_the_decision(postgres_bench, decision, state):
+    bench, operations = postgres_bench, Operations()
+    await bench.sql("CREATE TABLE orders (id int PRIMARY KEY, state text)")
+    await bench.sql("INSERT INTO orders VALUES (7, 'placed')")
+    with flask_project("sqlite://") as project:
+        db = project.db
+
+        class Order(db.Model):
+            __tablename__ = "orders"
+            id = db.Column(db.Integer, primary_key=True)
+            state = db.Column(db.Text)
+
+        run(example("PARTICIPANTS.md", "Order.query"), operations=operations, app=project.app, db=db, Order=Order)
+        await bench.restart(operations)
+        vote = await bench.prepare(bench.gid(), op="cancel", order_id=7)
+        await bench.manager.handle([Envelope(decision(gid=vote.gid, branch=vote.branch), Stamp(epoch=1))])
+    assert (await bench.sql("SELECT state FROM orders"))[0][0] == state
 
 
 async def test_a_declared_operation_can_be_implemented_and_called(sqlite_bench):

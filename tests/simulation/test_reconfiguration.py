@@ -386,7 +386,7 @@ def test_a_change_that_would_stop_the_cluster_is_refused() -> None:
         dead, silent, well, _ = (node for node in FIVE if node != leader)
         cluster.kill(dead)
         cluster.machines[silent].pause()
-        assert f"{silent} does not answer" in await refusal(well, counts=False)
+        assert f"{silent} is not responding" in await refusal(well, counts=False)
         cluster.machines[silent].go_on()
         cluster.lose_disk(silent)
         await cluster.start(silent)

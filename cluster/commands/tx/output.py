@@ -134,7 +134,7 @@ def _print_branches(txn: dict[str, Any]) -> None:
     for line in table(rows, at_least=(19,)):
         print(f"  {line}")
     for each in txn.get("waiting_for", ()):
-        print(f"  waits for {one_line(awaited(each))}")
+        print(f"  waiting for {one_line(awaited(each))}")
 
 
 def _name(branch: dict[str, Any]) -> str:
@@ -191,12 +191,12 @@ def _details(
     if branch.get("resolved"):
         yield _by_hand(branch)
     if waits is not None:
-        yield f"waits for {awaited(waits)}"
+        yield f"waiting for {awaited(waits)}"
     elif branch.get("waits_until"):
         yield f"until {branch['waits_until']}"
     elif branch["state"] == "waiting":
         ahead = [name for name in branch.get("after", ()) if name in branches and branches[name]["state"] != "done"]
-        yield f"waits for {', '.join(ahead) or 'the decision'}"
+        yield f"waiting for {', '.join(ahead) or 'the decision'}"
     if "payload" in branch and branch["state"] in ("waiting", "running", "started", "undoing"):
         yield f"payload {_shortened(json_shown(branch['payload']))}"
 

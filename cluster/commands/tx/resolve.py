@@ -75,13 +75,13 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
     if not arguments.tell:
         print_as_asked(arguments, txn)
         if not arguments.json:
-            print(f"recorded; the participant was not told. {_if_not_done_yet(txn, arguments.outcome)}")
+            print(f"recorded; the participant was not notified. {_if_not_done_yet(txn, arguments.outcome)}")
         return OK
     if not can_tell:
         trouble = "--tell cannot run a saga step"
         told = {"participant": name, "status": None, "state": None, "trouble": trouble}
         said = (
-            f"recorded as done, but {name} was not told, because {trouble}. The saga continues without retrying "
+            f"recorded as done, but {name} was not notified, because {trouble}. The saga continues without retrying "
             f"the step: check whether {name} has done the work, and otherwise do it manually"
         )
         return _report(arguments, txn, told, said, UNKNOWN)

@@ -211,7 +211,7 @@ class Membership:
             if (theirs := voter_status.others_listed(peer)) and not voter_status.is_joining(peer):
                 return (
                     f"{self._node} cannot join, because its configuration lists more nodes than {listed(theirs)}. "
-                    "Remove the other [[nodes]] entries, or let the cluster's level rise (see `outlast help "
+                    "Remove the other [[nodes]] entries, or finish upgrading the cluster (see `outlast help "
                     "OPERATIONS`)"
                 )
         return None

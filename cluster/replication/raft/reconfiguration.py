@@ -119,7 +119,7 @@ class Reconfiguration:
         if self._voter_status.is_joining(node) or behind > self._settings.backlog_entries_max:
             return ChangeRefused(f"{node} has not caught up with the leader yet", code="not_caught_up")
         if not self._replica.followers.answers(self._peers[node], self._clock.monotonic_s()):
-            return ChangeRefused(f"{node} does not answer the leader: check its log", code="not_connected")
+            return ChangeRefused(f"{node} is not responding to the leader: check its log", code="not_connected")
         return None
 
     def _waits(self, node: str) -> str | None:

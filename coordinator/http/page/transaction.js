@@ -12,7 +12,7 @@ import { age, between, clock, label, listed, plural, withException } from "./wor
 
 const AWAITED = {
   vote: () => "has not voted yet",
-  ack: () => "has not acknowledged the decision, and may hold its locks",
+  ack: () => "has not acknowledged the decision, and may hold its locks or reservations",
   operator: () => "contradicts the decision: an operator must investigate",
   application: () => "The application has not requested the commit yet",
   step: () => "is running its step",
@@ -54,8 +54,9 @@ function eventSummary({ key, keys, publisher, subscriber, state }, txn) {
 
 function summary(txn) {
   const kind = txn.protocol === "saga" ? "A saga" : "A transaction";
-  const names = listed([...new Set(txn.branches.map((branch) => branch.participant).filter(Boolean))]);
-  const what = `${kind}${names && ` across ${names}`}.`;
+  const names = [...new Set(txn.branches.map((branch) => branch.participant).filter(Boolean))];
+  const where = names.length > 1 ? "across" : "with the participant";
+  const what = names.length ? `${kind} ${where} ${listed(names)}.` : `${kind}.`;
   if (txn.decision === null) {
     return [`${what} It is still undecided. It began `, age(txn.started_at, "", " ago"), `.${outlook(txn)}`];
   }

@@ -214,7 +214,7 @@ class Transactions(RouteGroup):
             txn = self._requests.read(gid) if past is None else past
             has_soft_state = txn.ended_at is None or OPERATION_FAILED in (txn.reason or "")
             if has_soft_state and not self._driver.leading and self._log.leadership().leader is not None:
-                raise NotLeader("only the leader knows what a transaction waits for, and its branches' exceptions")
+                raise NotLeader("only the leader knows what is delaying a transaction, and which exceptions occurred")
             if past is not None:
                 return self._transaction(past, waiting=True)
             shown = await self._when(txn.gid, wait, until_s, waiting=True)

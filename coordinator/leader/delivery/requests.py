@@ -120,7 +120,7 @@ class ParticipantRequests:
             await self.large_work.wait(len(raw))
             items = _as_many(batch, batch_from_bytes(content_type, raw))
         except Malformed as error:
-            raise Garbled(f"a batch was answered with an invalid response: {error}") from error
+            raise Garbled(f"the response to a batch is invalid: {error}") from error
         return list(map(self._read_item, batch, items))
 
     async def is_up(self, participant: Participant) -> bool:

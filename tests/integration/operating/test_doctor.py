@@ -82,7 +82,7 @@ async def test_a_cluster_from_health_through_a_heuristic_to_the_loss_of_its_majo
         assert status == 2
         assert txn["gid"] in finding(report, "contradicted")["todo"]
         (flight,) = report["in_flight"]
-        assert "waits for an operator" in flight["why"][0]
+        assert "waiting for an operator" in flight["why"][0]
         assert not report["restart"]["helps"]
         words = ("tx", "resolve", txn["gid"], "--branch", "mad", "--abort", "--note", "refunded", *at)
         assert (await examine.run(*words))[0] == 0
@@ -93,7 +93,7 @@ async def test_a_cluster_from_health_through_a_heuristic_to_the_loss_of_its_majo
         status, report = await examine(*at)
         assert status == 1, report
         assert finding(report, "resolved_by_hand")["about"] == [txn["gid"], "mad"]
-        assert "the node does not answer" in finding(report, "node_down")["what"]
+        assert "the node is not responding" in finding(report, "node_down")["what"]
         await cluster.start_node(dead)
         await cluster.stop()
         await cluster.start()
@@ -129,10 +129,10 @@ async def test_a_dead_participant_and_its_waiting_transactions_are_reported(
     status, report = await examine("--url", node.url, "--prepared-limit", "0.01")
     assert status == 2
     assert finding(report, "participant_down")["severity"] == "critical"
-    assert "waits for dead to apply the decision" in finding(report, "transaction_stuck")["what"]
+    assert "waiting for dead to apply the decision" in finding(report, "transaction_stuck")["what"]
     assert [each["gid"] for each in report["in_flight"]] == [gid]
     assert [each["where"] for each in report["unseen"]] == ["participant dead"]
-    assert "dead would not answer a new leader either" in report["restart"]["why"]
+    assert "dead would not respond to a new leader either" in report["restart"]["why"]
     assert (await examine("--url", node.url, "--prepared-limit", "1000"))[0] == 3, "what it holds was not seen"
 
 

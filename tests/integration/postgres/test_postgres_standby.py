@@ -370,7 +370,7 @@ async def test_a_former_primary_that_comes_back_is_not_used(caplog):
             await pair.standby.single("SELECT pg_promote()")
             bench.other = await asyncpg.connect(pair.standby.dsn("test"))
             await bench.restart()
-            assert "did not answer; if a standby there has been promoted" in caplog.text
+            assert "did not respond; if a standby there has been promoted" in caplog.text
             assert "the DSN names several hosts, but synchronous_standby_names is empty" in caplog.text
 
             await pair.primary.start()

@@ -221,7 +221,7 @@ async def test_a_response_that_is_not_http_fails_the_post(
     connections: Connections, scripted: ScriptedParticipant, raw: bytes
 ) -> None:
     scripted.rule = lambda _: raw
-    with pytest.raises(PostFailed, match="the answer is not HTTP"):
+    with pytest.raises(PostFailed, match="the response is not HTTP"):
         await post(connections, scripted)
     scripted.rule = lambda _: http(200, {})
     assert (await post(connections, scripted))[0] == 200, "and the next request is none the worse"
@@ -241,7 +241,7 @@ async def test_too_large_an_answer_is_not_taken(
     connections: Connections, scripted: ScriptedParticipant, raw: bytes
 ) -> None:
     scripted.rule = lambda _: raw + (b"x" * 100_000)
-    with pytest.raises(PostFailed, match=r"more than 1000 bytes|not HTTP"):
+    with pytest.raises(PostFailed, match=r"exceeds 1000 bytes|not HTTP"):
         await post(connections, scripted)
 
 

@@ -11,7 +11,7 @@ from tests.support.scripted_nodes import each, problem, scripted_nodes
 
 @pytest.mark.parametrize(
     ("status", "trouble"),
-    [(401, "rejects this participant"), (403, "rejects this participant"), (503, "does not answer")],
+    [(401, "rejects this participant"), (403, "rejects this participant"), (503, "is not responding")],
 )
 async def test_a_rejected_token_is_told_apart_from_an_outage(node, capsys, status, trouble):
     async with scripted_nodes(each(problem(status, "some_code"))) as others:

@@ -64,13 +64,13 @@ def test_a_running_saga_shows_what_each_step_did_returned_and_waits_for(printed)
         "  STEP               KIND   AFTER                STATE",
         '  stock (inventory)  step   -                    done     {"reservation": 7}',
         (
-            "  money (payments)   step   -                    started  waits for someone to complete money"
+            "  money (payments)   step   -                    started  waiting for someone to complete money"
             " (outlast tx complete)"
         ),
-        "  label              step   stock                running  waits for label to run the step label: busy",
-        "  parcel             pivot  stock, money, label  waiting  waits for money, label",
-        "  pause              wait   parcel               waiting  waits for parcel",
-        "  mail               retry  pause                waiting  waits for pause",
+        "  label              step   stock                running  waiting for label to run the step label: busy",
+        "  parcel             pivot  stock, money, label  waiting  waiting for money, label",
+        "  pause              wait   parcel               waiting  waiting for parcel",
+        "  mail               retry  pause                waiting  waiting for pause",
     ]
 
 
@@ -90,8 +90,8 @@ def test_an_aborted_saga_shows_what_is_stuck(printed):
     assert printed(txn)[2:] == [
         "  STEP               KIND   AFTER  STATE",
         (
-            "  stock (inventory)  step   -      undoing  waits for inventory to compensate the step stock (stuck);"
-            " the participant has not answered since 2026-01-31T13:00:00.000Z: disk full"
+            "  stock (inventory)  step   -      undoing  waiting for inventory to compensate the step stock (stuck);"
+            " the participant has not responded since 2026-01-31T13:00:00.000Z: disk full"
         ),
         "  money              step   stock  refused  no_money",
         "  parcel             pivot  money  skipped",
@@ -102,8 +102,8 @@ def test_a_wait_shows_its_end_and_a_retry_step_waits_for_the_decision(printed):
     until = {"for": "date", "branch": "w", "participant": None, **WAITING, "until": "2026-02-01T12:00:00.000Z"}
     txn = saga(step("r", "waiting", [], "retry"), step("w", "running", [], "wait", ""), waiting_for=[until])
     assert printed(txn)[2:] == [
-        "  r     retry  -      waiting  waits for the decision",
-        "  w     wait   -      running  waits for 2026-02-01T12:00:00.000Z, when w ends",
+        "  r     retry  -      waiting  waiting for the decision",
+        "  w     wait   -      running  waiting for 2026-02-01T12:00:00.000Z, when w ends",
     ]
 
 

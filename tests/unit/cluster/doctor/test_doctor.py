@@ -348,14 +348,14 @@ def test_unfinished_transactions_are_explained_and_a_restart_is_not_advised():
     assert codes(report) == ["transaction_stuck", "transaction_stuck"]
     (why,) = report.in_flight[0].why
     assert why == (
-        "waits for orders to apply the decision to the branch orders; "
-        "the participant has not answered since then: refused"
+        "waiting for orders to apply the decision to the branch orders; "
+        "the participant has not responded since then: refused"
     )
     assert f"outlast tx resolve {GID} --branch orders --commit" in report.findings[0].todo
     assert "outlast tx abort shop-1-8" in report.findings[1].todo
     assert report.restart is not None
     assert not report.restart.helps
-    assert "orders would not answer a new leader either" in report.restart.why
+    assert "orders would not respond to a new leader either" in report.restart.why
     assert "make the participant reachable" in report.findings[0].todo
     report = judged(facts_of(says("n1"), unfinished=[{**TXN, "waiting_for": [{**waits, "down_since": None}]}]))
     assert "fix the error that the participant reports" in report.findings[0].todo

@@ -266,7 +266,7 @@ async def test_a_stale_epoch_is_no_vote(node: RunningNode, scripted: ScriptedPar
 @pytest.mark.parametrize(
     ("rule", "why"),
     [
-        (lambda _: b"\x00\xff\x00", "the answer is not HTTP"),
+        (lambda _: b"\x00\xff\x00", "the response is not HTTP"),
         (lambda _: None, "the connection broke: closed by the participant"),
         (lambda _: http(500, {"vote": "prepared"}), "status 500"),
         (lambda _: http(401, b"<html>"), "status 401: the participant requires its token"),
@@ -274,7 +274,7 @@ async def test_a_stale_epoch_is_no_vote(node: RunningNode, scripted: ScriptedPar
         (lambda _: http(307, b"", headers={"Location": "/elsewhere"}), "status 307: it redirects to '/elsewhere'"),
         (
             lambda _: http(200, b'{"vote":"prepared","x":"' + b"x" * (1 << 20) + b'"}'),
-            "an answer of more than 65536 bytes",
+            "the response exceeds 65536 bytes",
         ),
         (
             lambda _: http(200, b"\x1f\x8b\x08\x00", headers={"Content-Encoding": "gzip"}),

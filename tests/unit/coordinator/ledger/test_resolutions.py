@@ -329,11 +329,11 @@ def tx(node: RunningNode, capsys: pytest.CaptureFixture[str]) -> Any:
 
 async def test_the_command_records_the_resolution_and_says_that_no_participant_was_told(tx: Any, stuck: str) -> None:
     status, out, _ = await tx("show", stuck)
-    assert "waits for an operator: mad reports that its branch is aborted, which contradicts the decision" in out
+    assert "waiting for an operator: mad reports that its branch is aborted, which contradicts the decision" in out
     status, out, _ = await tx("resolve", stuck, "--branch", "mad", "--abort", "--note", "by hand")
     assert status == 0
     assert "abort recorded by an operator" in out
-    assert "recorded; the participant was not told" in out
+    assert "recorded; the participant was not notified" in out
     status, out, _ = await tx("list", "--heuristic")
     assert (status, stuck in out, "mixed" in out) == (0, True, True)
     status, out, _ = await tx("acknowledge", stuck)
@@ -393,7 +393,7 @@ async def test_tell_does_not_report_success_for_a_saga_step_that_it_cannot_run(
     await eventually(lambda: scripted.heard)
     status, out, err = await tx("resolve", gid, "--branch", "mail", "--commit", "--tell", *form)
     assert status == 3
-    assert "recorded as done, but mail was not told" in err
+    assert "recorded as done, but mail was not notified" in err
     assert "take a new backup" in err
     assert (await node.show(gid))["branches"][0]["resolved"]["outcome"] == "commit"
     if form:

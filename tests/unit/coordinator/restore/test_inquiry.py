@@ -822,9 +822,9 @@ async def test_an_invalid_response_to_the_fence_is_reported(world, scripted):
     scripted.rule = lambda _heard: http(200, b"[]")
     async with Life(world) as life:
         questions = ParticipantQueries(life.node.node.config, life.node.node.ledger, None)
-        with pytest.raises(NoAnswer, match="POST /abort was answered"):
+        with pytest.raises(NoAnswer, match="POST /abort returned"):
             await questions.tell(Participant(name="a", url=scripted.url, batch=False), "/abort", {})
-        with pytest.raises(NoAnswer, match="GET /branches was answered"):
+        with pytest.raises(NoAnswer, match="GET /branches returned"):
             await questions.get(Participant(name="a", url=scripted.url, batch=False), "/branches?before=test-1-1")
         await questions.close()
 
