@@ -76,8 +76,8 @@ from outlast.coordinator.reading.renamed_fields import renamed_fields
 from .calls.batch_call import BatchCall
 from .calls.call import Call
 from .calls.outcomes import Refuse as Refuse  # noqa: PLC0414  # applications import it from here
-from .calls.outcomes import Started as Started  # noqa: PLC0414  # likewise
 from .calls.running import OutsideWrites, RunningCall
+from .calls.started import Started as Started  # noqa: PLC0414  # likewise
 from .calls.thread_pool import ThreadPool
 from .calls.wrappers import name_of, warn_if_decorated_later
 from .events.event import EventKey as EventKey  # noqa: PLC0414  # likewise
@@ -347,7 +347,8 @@ class Operations:
             operation.require(After.UNDO)
         if undoable is not False:
             operation.require_shared_defaults(arguments)
-        return operation.call(arguments, refusable=refusable and not operation.hears)
+        call = operation.call(arguments, refusable=refusable and not operation.hears)
+        return call._replace(is_step=True, declares_started=operation.returns is Started)
 
     def call_after(self, what: After, payload: bytes, result: bytes | None) -> Call:
         """Returns the call of the compensation, confirm or cancel of the operation that `payload` names.

@@ -10,7 +10,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 from outlast.coordinator.client.interface import Declaration
 from outlast.coordinator.reading.annotations import alternatives, bare_types, is_pydantic_field
 
-from .calls.outcomes import Started
+from .calls.started import Started
 from .calls.wrappers import hints_of, signature_of
 
 F = TypeVar("F", bound=Callable[..., Any])

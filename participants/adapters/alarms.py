@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from ..calls.running import OutsideWrites, RunningCall
+from ..calls.started import NOT_RETURNED, Started, contains_started
 from ..manager import BranchId
 from .doubtful_outcomes import contains_bytes, http_status, looks_like_no_match
 
@@ -39,6 +40,30 @@ class AdapterAlarms:
                 f"returned {found!r:.40}, which Outlast took as the result of completed work. Check the data. Return "
                 "None if nothing was found, and a value that is not empty otherwise",
             )
+
+    def completed_by_search(self, key: BranchId) -> None:
+        """Reports that a result from `find_done` has completed a step that `do` might have left open."""
+        self._alarm(
+            "find_done",
+            key,
+            "returned a result, which completes the step, although `do` can return Started(). Check that the step did "
+            "not need an approval. Return Started() from `find_done` if the step is still waiting for an answer",
+        )
+
+    def check_returned_started(self, key: BranchId, returned: Any) -> None:
+        """Checks the return value of a `do` that has created a `Started`."""
+        if not isinstance(returned, Started) and not contains_started(returned):
+            self._alarm("do", key, NOT_RETURNED)
+
+    def assumed_started(self, method: str, key: BranchId) -> None:
+        """Reports a return value that only resembles `Started()`, and that Outlast has taken for it."""
+        self._alarm(
+            method,
+            key,
+            "returned Started without parentheses, or inside another value. The step waits for an answer, and any "
+            "other returned data is discarded. Write `return Started()`",
+            is_loss=False,
+        )
 
     def cleaned_up_without_payload(self, key: BranchId, error: Exception) -> None:
         """Reports that the cleanup of a `prepare` has raised `error`, and has then succeeded with payload=None."""

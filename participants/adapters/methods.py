@@ -7,6 +7,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any, Final
 
+from ..calls.started import mentions_started
 from ..calls.thread_pool import ThreadPool
 from ..manager import BranchId
 from ..operations import Refuse
@@ -69,6 +70,9 @@ class AdapterMethods:
             for name in ("commit", "abort", "undo")
         }
         self.alarms = AdapterAlarms(self.class_name)
+        starts = {name for name in ("do", "find_done") if mentions_started(getattr(adapter, name))}
+        self.search_skips_approval = has("find_done") and starts == {"do"}
+        """`do` appears to leave steps open, but `find_done` appears to complete every step that it finds."""
         self._cleanup_failing_since_s: dict[BranchId, float] = {}
 
     def report_mistakes(self) -> None:
@@ -76,6 +80,12 @@ class AdapterMethods:
         for name, parameters in self.parameters.items():
             if self.has(name):
                 parameters.report_mistakes(f"{self.class_name}.{name}")
+        if self.search_skips_approval:
+            _log.warning(
+                "%s.do uses Started, but find_done does not appear to. If find_done finds a step that is still waiting "
+                "for an answer, it must return Started(), because any other result completes the step",
+                self.class_name,
+            )
 
     async def end(self, name: str, key: BranchId, payload: Any, done: Any) -> None:
         """Calls `commit`, `abort` or `undo` with the arguments that the subclass declares."""

@@ -20,6 +20,7 @@ from outlast.coordinator.protocol.messages import (
     StepRequest,
 )
 
+from ..calls import started
 from ..failed_operations import remember
 from ..manager import BranchId
 from ..operations import Refuse, outcome_of, refused
@@ -122,7 +123,10 @@ class StepRunner:
                     self._methods.alarms.check_found(key, value)
                 else:
                     method = "do"
-                    value = await self._methods.watch(key, self._methods.call("do", key, payload))
+                    with started.watching() as created:
+                        value = await self._methods.watch(key, self._methods.call("do", key, payload))
+                    if created:
+                        self._methods.alarms.check_returned_started(key, value)
                     # `return` instead of `raise` must not commit a declined payment. An ordinary step is compensated.
                     if isinstance(value, Refuse) and record.kind != "step":
                         raise value
@@ -166,6 +170,12 @@ class StepRunner:
 
     def _returned(self, method: str, key: BranchId, record: StepRecord, value: Any) -> _Attempt:
         """Interprets a step's result from `do` or `find_done`."""
+        # The work cannot be rolled back, and counting the step as done would skip its approval.
+        if started.contains_started(value) or (value is started.Started and record.kind != "step"):
+            self._methods.alarms.assumed_started(method, key)
+            return _Attempt(Started(gid=key.gid, branch=key.branch))
+        if method == "find_done" and self._methods.search_skips_approval and not isinstance(value, started.Started):
+            self._methods.alarms.completed_by_search(key)
         try:
             outcome = outcome_of(key, value)
         except Refuse as refuse:

@@ -1,6 +1,7 @@
 """Calls the functions that an application registers, and checks that their work happened inside their branch.
 
-    outcomes             `Refuse` and `Started`, with which a function reports something other than a result
+    outcomes             `Refuse`, with which a function votes no
+    started              `Started`, which leaves a saga step open, and the checks for a step that fails to return it
     call                 runs one function to its end, on any database
     batch_call           runs an event handler for each event of a batch
     running              the state of the call in progress, which travels in a context variable

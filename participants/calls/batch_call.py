@@ -5,7 +5,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from .call import Call
-from .outcomes import Refuse, Started
+from .outcomes import Refuse
+from .started import Started
 
 
 class BatchCall(NamedTuple):

@@ -36,7 +36,7 @@ from .early_failures import report_early_failures, watch_for_failure
 from .generator_exit import watch_dropped_generators
 from .joining import wait_for_tasks
 from .new_tasks import is_unstarted, on_new_task
-from .outcomes import Refuse, Started, ungrouped
+from .outcomes import Refuse, ungrouped
 from .outside_writes import watch_libraries
 from .placement import Placement
 from .references import (
@@ -49,6 +49,7 @@ from .references import (
 )
 from .rollbacks import report_losses
 from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
+from .started import Started, check_completion
 from .threaded import NEEDS_THE_LOOP, ThreadedCall, awaited_after_thread, no_thread
 from .tracking import not_entered, with_of
 
@@ -65,6 +66,8 @@ class Call(NamedTuple):
     check_result: raises `Refuse` if the function's result must not be committed.
     placement: where a plain function runs if the branch is async. None means on the event loop.
     in_batch: other events are handled on the same branch.
+    is_step: the function runs a saga step, so any result other than `Started` completes that step.
+    declares_started: the function's return annotation is exactly `Started`.
     """
 
     name: str
@@ -73,6 +76,8 @@ class Call(NamedTuple):
     check_result: Callable[[object], None] | None = None
     placement: Placement | None = None
     in_batch: bool = False
+    is_step: bool = False
+    declares_started: bool = False
 
     def run(self, branch: object, kind: str = "operation") -> Any:
         """Runs the function on a synchronous branch. Raises what the function raises, and `Refuse` for a mistake."""
@@ -96,7 +101,7 @@ class Call(NamedTuple):
             call.tree.forget()
             calls_by_branch.pop(id(call.branch), None)
             current_call.reset(token)
-        return _returned(call, value, self.check_result)
+        return _returned(self, call, value)
 
     async def run_async(self, branch: object, within_s: float) -> Any:
         """Like `run`, on an async branch. Also raises `TimeoutError` after `within_s`."""
@@ -112,7 +117,7 @@ class Call(NamedTuple):
             await _cancel_statement(call)
             _raise_mistake(call, error)
             raise _driver_error(error)  # noqa: B904  # it may have a cause of its own
-        return _returned(call, value, self.check_result)
+        return _returned(self, call, value)
 
     def _begin(self, branch: object) -> RunningCall:
         watch_dropped_coroutines()
@@ -290,7 +295,7 @@ def _raise_mistake(call: RunningCall, error: Exception) -> None:
         raise call.mistake from error
 
 
-def _returned(call: RunningCall, value: object, check_result: Callable[[object], None] | None) -> Any:
+def _returned(planned: Call, call: RunningCall, value: object) -> Any:
     if isinstance(value, Started):
         call.writes = OutsideWrites.DECLARED  # the rest of the step is outside the branch by design
         call.failed_tasks.clear()
@@ -301,8 +306,10 @@ def _returned(call: RunningCall, value: object, check_result: Callable[[object],
     elif type(value) in (map, filter):
         what = f"returned a {type(value).__name__} object, which runs nothing until it is iterated: use a for loop"
         call.alarm(what, is_loss=True, fails_rehearsal=False)
-    if check_result is not None and value is not None:
-        check_result(value)
+    elif planned.is_step:
+        check_completion(call, value, declares_started=planned.declares_started)
+    if planned.check_result is not None and value is not None:
+        planned.check_result(value)
     _report_unsaved_changes(call)
     report_early_failures(call)
     return value

@@ -5,9 +5,10 @@ from typing import Final
 
 from .left_tasks import Use, is_free_worker, is_queue_worker, use_of_branch
 from .new_tasks import coroutines_of
-from .outcomes import Refuse, Started
+from .outcomes import Refuse
 from .references import close_cancelled, tasks_of
 from .running import RunningCall
+from .started import Started
 from .sync_branch import SyncBranch
 from .task_tree import AnyTask, Failure, has_unretrieved_error, name_of
 

@@ -1,6 +1,5 @@
-"""`Refuse` and `Started`, which an operation raises or returns instead of a result. Import them from `outlast`."""
+"""`Refuse`, which an operation raises instead of returning a result. Import it from `outlast`."""
 
-from dataclasses import dataclass
 from typing import Final
 
 _REASON_LIMIT: Final = 500
@@ -28,11 +27,3 @@ def ungrouped(error: BaseException) -> BaseException:
         return error
     errors = [ungrouped(each) for each in error.exceptions]
     return errors[0] if len(errors) == 1 or all(isinstance(each, Refuse) for each in errors) else error
-
-
-@dataclass(frozen=True, slots=True)
-class Started:
-    """Returned by an operation that has only started a saga step. Its completion is reported to the coordinator later.
-
-    The operation's changes are committed. If the step is compensated, `done` is the result that was reported.
-    """

@@ -53,6 +53,7 @@ class RunningCall:
         "blocks",
         "branch",
         "busy",
+        "created_started",
         "elsewhere",
         "failed",
         "failed_tasks",
@@ -83,6 +84,8 @@ class RunningCall:
         self.wrote_outside = False
         """A write outside the branch has been reported, so the driver beneath an ORM need not report it again."""
         self.other_sessions: OtherSessions | None = None
+        self.created_started = False
+        """The function or one of its helpers has called `Started()`."""
         self.in_batch = False
         """The function handles one of several events that share the branch."""
         self.in_thread = False

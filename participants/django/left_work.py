@@ -16,9 +16,9 @@ from typing import Any, Final, TypeVar
 from asgiref.sync import SyncToAsync
 
 from ..calls.joining import ended_tasks, raise_failures, require_not_cancelled, settle, tasks_to_finish
-from ..calls.outcomes import Started
 from ..calls.references import tasks_of
 from ..calls.running import current_call
+from ..calls.started import Started
 from ..calls.task_tree import AnyTask, has_unretrieved_error
 from ..calls.thread_pool import ThreadPool
 from ..calls.write_recognition import may_write

@@ -162,14 +162,33 @@ async def test_a_step_is_undone_when_the_saga_that_it_has_begun_is_decided(tmp_p
             held.bind(("127.0.0.1", 0))
             await club.node.register("club", f"http://127.0.0.1:{held.getsockname()[1]}")
             assert isinstance(await club.ask(Do), Pending)
-        assert (await club.ask(Undo)).reason == "undecided"
+        assert re.fullmatch(r"the saga \S+ has not ended", (await club.ask(Undo)).reason)
         await club.node.register("club", url, batch=True)
 
         async def undone():
             return isinstance(await club.ask(Undo), Acked)
 
         await eventually(undone, "it is undone", pause_s=0.1)
-        await eventually(lambda: club.owed() == 0)
+        assert club.owed() == 0
+
+
+async def test_a_step_is_not_compensated_until_the_reversal_of_its_child_saga_has_ended(tmp_path):
+    club = Club(tmp_path)
+
+    async def answers(message, answer):
+        return isinstance(await club.ask(message), answer)
+
+    async with club.running(club.shares.Shares(tmp_path / "shares.db", work_within_s=1)) as url:
+        await eventually(lambda: answers(Do, Done), "the child saga has ended")
+        with socket.socket() as closed:
+            closed.bind(("127.0.0.1", 0))
+            await club.node.register("club", f"http://127.0.0.1:{closed.getsockname()[1]}")
+            assert await answers(Undo, Pending)
+            assert await answers(Undo, Pending), "a retry finds the reversal, which is committed but has not run"
+        assert club.owed() == 450
+        await club.node.register("club", url, batch=True)
+        await eventually(lambda: answers(Undo, Acked), "the reversal has ended", pause_s=0.1)
+        assert club.owed() == 0
 
 
 def test_the_table_for_other_languages_is_that_of_our_participants():

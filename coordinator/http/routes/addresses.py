@@ -84,6 +84,9 @@ class SignedLinks(RouteGroup):
         steps = [each["branch"] for each in txn["branches"] if each["state"] in _OPEN and each["kind"] != "wait"]
         if branch not in steps:
             names = ", ".join(steps) or "none"
+            for step in txn["branches"]:
+                if step["branch"] == branch and step["state"] not in _OPEN:
+                    raise NotFound(f"{branch} of {gid} cannot be completed, because its state is {step['state']}")
             raise NotFound(f"{gid} has no step {branch[:100]!r} that can be completed; its open steps are: {names}")
         until = ceil(self._clock.wall_ms() / 1000 + valid_s)
         proof = (await _proof(self._signing_tokens[0], gid, branch, str(until))).decode()

@@ -2,7 +2,8 @@
 
 from typing import Any
 
-from outlast import Client, Refuse, Saga, SyncClient, TransactionAborted
+from outlast import Client, Refuse, Saga, SyncClient
+from outlast.coordinator.client import TransactionResult
 from outlast.participants.manager import BranchId
 from outlast.participants.per_branch import PerBranchManager
 from outlast.participants.server import run
@@ -16,10 +17,11 @@ class Shares(PerBranchManager):
         for name in payload["members"]:
             plan.step("club", {"op": "owe", "name": name, "cents": payload["share"]}, after=())
         async with Client(NODES) as client:
-            try:
-                txn = await client.submit(plan, key=branch.idempotency_key, timeout_s=3_600, or_raise=True)
-            except TransactionAborted as error:
-                raise Refuse(str(error)) from error
+            txn = await client.submit(plan, key=branch.idempotency_key, timeout_s=3_600, wait="ended")
+        if not txn.ended:
+            raise TimeoutError  # not Refuse, which would tell Outlast that this call had no effect
+        if txn.aborted:
+            raise Refuse(f"{txn.gid} aborted: {txn.reason}")
         return txn.gid
 
     async def find_done(self, branch: BranchId, payload: Any) -> str | None:
@@ -33,18 +35,25 @@ class Shares(PerBranchManager):
         for name in payload["members"]:
             plan.retry("club", {"op": "owe", "name": name, "cents": -payload["share"]}, after=())
         async with Client(NODES) as client:
-            await client.submit(plan, key=key)
+            # A saga of retry steps commits before its steps run, so the decision does not mean that the money is back.
+            txn = await client.submit(plan, key=key, wait="ended")
+        require_ended(txn)
 
 
 async def committed(key: str) -> str | None:
     """Return the gid of the committed saga with this key, searching the history in case the key has expired."""
     async with Client(NODES) as client:
         async for txn in client.list(text=key):
-            if txn.key == key and not txn.aborted:
-                if not txn.committed:
-                    raise Refuse("undecided", retryable=True)  # Outlast retries the call
-                return txn.gid
+            if txn.key == key:
+                require_ended(txn)
+                if txn.committed:
+                    return txn.gid
     return None
+
+
+def require_ended(txn: TransactionResult) -> None:
+    if not txn.ended:
+        raise Refuse(f"the saga {txn.gid} has not ended", retryable=True)  # Outlast retries the call
 
 
 if __name__ == "__main__":

@@ -429,6 +429,14 @@ async def test_a_misspelled_step_is_answered_with_the_open_steps(guarded):
     assert "its open steps are: desk" in (await address(guarded, branch="dsek")).json["detail"]
 
 
+async def test_asking_for_a_link_to_a_completed_step_names_its_state(guarded):
+    node, _, _ = guarded
+    assert (await node.call("POST", (await address(guarded)).json["path"], {})).status == 200
+    reply = await address(guarded)
+    assert reply.code == "not_found"
+    assert "cannot be completed, because its state is done" in reply.json["detail"]
+
+
 async def test_a_signed_link_explains_which_body_it_accepts(guarded):
     node, (gid, _), _ = guarded
     reply = await node.call("POST", (await address(guarded)).json["path"], {"approved": False})
