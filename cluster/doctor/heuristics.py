@@ -26,13 +26,20 @@ def _heuristic(txn: Mapping[str, Any]) -> Finding:
                 " emptied or restored from a backup, a failover may have lost the branch, or someone has ended it"
                 " manually)"
             )
+        repair = "correct the data manually"
+        if any(row["heuristic"] == "prepared" for row in rows):
+            repair = (
+                "the branch still holds its locks. If a migration has changed its tables, revert the migration, and "
+                'the branch commits automatically. Otherwise, follow "A SQLite branch cannot commit" in '
+                "`outlast help TROUBLESHOOTING`"
+            )
         return Finding(
             severity=Severity.CRITICAL,
             code="contradicted",
             where=f"transaction {gid}",
             what=f"the decision is to {txn['decision']}, but a participant cannot apply it: {names}",
             todo=(
-                "correct the data manually, then record how the branch ended: "
+                f"{repair}, then record how the branch ended: "
                 f"outlast tx resolve {gid} --branch {branch} --commit|--abort --note '...'"
             ),
             since=seconds_of(txn["decided_at"]),

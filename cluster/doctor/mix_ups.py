@@ -18,10 +18,11 @@ def changed_databases(registered: Iterable[Mapping[str, Any]], now: float) -> It
                 severity=Severity.WARNING,
                 code="database_changed",
                 where=f"participant {each['name']}",
-                what="the participant has switched to another database; see the ALARM in the leader's log",
+                what="the participant has a different database or recreated tables; see the ALARM in the leader's log",
                 todo=(
-                    "unless you have moved its data, check whether it has the wrong DSN, has lost its disk, or shares "
-                    "its name with another instance (`outlast help TROUBLESHOOTING`); this finding clears after an hour"
+                    "unless you have moved its data, check whether it has the wrong DSN, has lost its disk or its "
+                    "outlast_* tables, or shares its name with another instance (`outlast help TROUBLESHOOTING`); this "
+                    "finding clears after an hour"
                 ),
                 since=since,
             )

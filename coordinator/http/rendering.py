@@ -134,7 +134,9 @@ def _branch(
     if claimed is not None:
         rendered["heuristic"] = claimed
         rendered["reason"] = f"the participant reports the branch as {claimed}, which contradicts the decision"
-        if claimed == "unknown":
+        if txn.ended_at is not None:
+            rendered["reason"] = f"earlier, the participant reported the branch as {claimed}, contrary to the decision"
+        elif claimed == "unknown":
             rendered["reason"] += ": it has no record of work that it acknowledged"
     if branch.resolved is not None:
         rendered["resolved"] = {

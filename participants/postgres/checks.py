@@ -140,15 +140,22 @@ def require_one_primary(survey: Survey) -> None:
         )
 
 
-async def identity_of(connection: Any) -> str:
-    """Describes the database. A physical standby gives the same text, but a restored dump does not."""
-    name, oid = await connection.fetchrow("SELECT datname, oid FROM pg_database WHERE datname = current_database()")
+async def identity_of(connection: Any, schema: str) -> str:
+    """Describes the database. A physical standby gives the same text, but a restored dump does not.
+
+    The table's OID reveals a migration that has dropped all of Outlast's tables, which otherwise looks like a first
+    start.
+    """
+    name, oid, table = await connection.fetchrow(
+        "SELECT datname, oid, to_regclass($1)::oid FROM pg_database WHERE datname = current_database()",
+        f"{identifier(schema)}.outlast_branches",
+    )
     try:
         system = await connection.fetchval("SELECT system_identifier FROM pg_control_system()")
     except asyncpg.PostgresError as error:
         _log.info("the server's identifier cannot be read: %s", error)  # some providers restrict the function
-        return f"{name} (oid {oid})"
-    return f"{name} (oid {oid} on system {system})"
+        return f"{name} (oid {oid}, outlast_branches has oid {table})"
+    return f"{name} (oid {oid} on system {system}, outlast_branches has oid {table})"
 
 
 async def check_connection(connection: Any, session: Mapping[str, str], *, accept_unsafe: bool) -> None:

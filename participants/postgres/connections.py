@@ -84,7 +84,7 @@ class Connections:
                 await create_tables(
                     PostgresConnection(connection), self._schema, "outlast_branches", "outlast_horizons"
                 )
-                self.identity = await identity_of(connection)
+                self.identity = await identity_of(connection, self._schema)
                 has_standbys = bool(await connection.fetchval("SHOW synchronous_standby_names"))
         except TimeoutError as error:
             text = "the startup checks timed out; if there are synchronous standbys, make sure that one is connected"

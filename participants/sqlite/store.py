@@ -193,11 +193,14 @@ class Store:
         tables, unfit = read_tables(self._db)
         wanted = {name: sql for table in tables.values() for name, sql in table.guards().items()}
         rows = self._db.execute(
-            "SELECT name, sql FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ?", (f"{OWN_PREFIX}guard_*",)
+            "SELECT name, sql, tbl_name FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ?",
+            (f"{OWN_PREFIX}guard_*",),
         ).fetchall()
-        there = {str(name): str(sql) for name, sql in rows}
+        there = {str(name): str(sql) for name, sql, _ in rows}
+        # By table, not by trigger name: a rebuild may rename the old table, which takes its triggers with it.
+        guarded = {str(table).lower() for _, _, table in rows}
         for table in tables.values():
-            if there.keys().isdisjoint(table.guards()) and self._locks.oldest_holder(table.name)[0] is not None:
+            if table.name.lower() not in guarded and self._locks.oldest_holder(table.name)[0] is not None:
                 _log.error(
                     "ALARM: table %s was rebuilt while prepared branches had locked some of its rows. The rebuild "
                     "dropped the triggers that protect those rows, so check whether the migration has changed them, or "
@@ -449,7 +452,7 @@ class Store:
         for key, why in failed.items():
             _log.error(
                 "ALARM: branch %s of %s must be committed, but its changes no longer apply to the database: %s; "
-                "it stays prepared",
+                'it stays prepared. See "A SQLite branch cannot commit" in `outlast help TROUBLESHOOTING`',
                 key.branch,
                 key.gid,
                 why,

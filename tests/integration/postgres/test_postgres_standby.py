@@ -222,15 +222,34 @@ async def test_checker_catches_steps_that_do_not_wait_for_the_standby(pair, monk
 
 
 async def test_a_standby_shares_the_identity_of_its_database_but_another_database_does_not(pair):
-    identities = []
-    for dsn in (pair.primary.dsn("test"), pair.standby.dsn("test"), pair.primary.dsn()):
+    async def identity_at(dsn):
         connection = await asyncpg.connect(dsn)
-        identities.append(await identity_of(connection))
-        await connection.close()
-    assert identities[0] == identities[1] != identities[2]
+        try:
+            return await identity_of(connection, "public")
+        finally:
+            await connection.close()
+
     async with bench_on(pair.primary.dsn("test")) as bench:
-        assert bench.manager.database_identity == identities[0]
-        assert " on system " in identities[0]
+        identity = bench.manager.database_identity
+
+    async def standby_agrees():
+        return await identity_at(pair.standby.dsn("test")) == identity
+
+    await eventually(standby_agrees, "the standby has replayed the creation of the tables")
+    assert " on system " in identity
+    assert await identity_at(pair.primary.dsn()) != identity
+
+
+async def test_the_identity_changes_if_all_tables_are_dropped_but_not_if_they_are_rewritten(pair):
+    async with bench_on(pair.primary.dsn("test")) as bench:
+        identity = bench.manager.database_identity
+        await bench.sql("VACUUM FULL outlast_branches")
+        await bench.restart()
+        assert bench.manager.database_identity == identity
+        for (table,) in await bench.sql("SELECT tablename FROM pg_tables WHERE tablename ~ '^outlast_'"):
+            await bench.sql(f"DROP TABLE {table}")
+        await bench.restart()
+        assert bench.manager.database_identity != identity
 
 
 async def test_an_epoch_read_at_startup_is_saved_again(pair):

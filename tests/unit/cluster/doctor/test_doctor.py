@@ -361,6 +361,12 @@ def test_unfinished_transactions_are_explained_and_a_restart_is_not_advised():
     assert "fix the error that the participant reports" in report.findings[0].todo
 
 
+def test_a_branch_that_cannot_commit_but_is_still_prepared_gets_its_own_advice():
+    txn = {**TXN, "heuristic": "contradicted", "branches": [{"branch": "orders", "heuristic": "prepared"}]}
+    (finding,) = judged(facts_of(says("n1"), heuristics=[txn], unfinished=[txn])).findings
+    assert "revert the migration" in finding.todo
+
+
 def test_heuristics_are_critical_until_resolved_and_warned_of_until_acknowledged():
     mad = {"branch": "orders", "heuristic": "aborted"}
     by_hand = {**mad, "resolved": {"outcome": "abort", "at": "1970-01-01T00:10:05.000Z", "note": None}}

@@ -42,6 +42,7 @@ from outlast.participants.sqlite import AlreadyOpen, SchemaUnfit, SqliteBranch, 
 from outlast.participants.sqlite.branch import _warn_of_skipped_row
 from outlast.participants.sqlite.locks import _EXCLUDES, Mode
 from outlast.participants.sqlite.schema import Key, quoted
+from tests import ROOT
 from tests.support.waiting import eventually
 from tests.unit.participants.sqlite.bench import (
     SCHEMA,
@@ -824,6 +825,27 @@ async def test_rebuilding_a_table_with_locked_rows_raises_an_alarm(bench, caplog
         await bench.restart()
     assert isinstance(await bench.commit(vote.gid), Acked)
     assert caplog.text.count("ALARM: table payment was rebuilt while prepared branches had locked") == 1
+
+
+async def test_a_rebuild_that_keeps_the_old_table_raises_an_alarm(bench, caplog):
+    vote = await prepare_payment(bench)
+    bench.other.execute("ALTER TABLE payment RENAME TO payment_old")
+    bench.other.execute("CREATE TABLE payment(id INTEGER PRIMARY KEY NOT NULL, fee, cents)")
+    assert isinstance(await bench.commit(vote.gid), Acked)
+    assert caplog.text.count("ALARM: table payment was rebuilt") == 1
+
+
+async def test_the_manuals_repair_shows_the_changes_of_a_stuck_branch_and_releases_its_locks(bench, capsys):
+    vote = await prepare_payment(bench)
+    rebuild_payments(bench, "cents, tip")
+    assert isinstance(await bench.commit(vote.gid), Contradicted)
+    section = (ROOT / "docs/TROUBLESHOOTING.md").read_text().partition("### A SQLite branch cannot commit")[2]
+    script = section.partition("```python")[2].partition("```")[0]
+    exec(script.replace("shop.db", bench.other.filename), {})
+    assert f"{vote.gid} {vote.branch} INSERT payment None -> (17, 3, 500)" in capsys.readouterr().out
+    assert isinstance(await bench.abort(vote.gid), Acked)
+    bench.other.execute(SPEND)
+    assert bench.balance("ann") < 100
 
 
 async def test_a_commit_warns_that_a_backfill_has_missed_its_rows(bench, caplog):
