@@ -29,9 +29,9 @@ def _heuristic(txn: Mapping[str, Any]) -> Finding:
         repair = "correct the data manually"
         if any(row["heuristic"] == "prepared" for row in rows):
             repair = (
-                "the branch still holds its locks. If a migration has changed its tables, revert the migration, and "
-                'the branch commits automatically. Otherwise, follow "A SQLite branch cannot commit" in '
-                "`outlast help TROUBLESHOOTING`"
+                "if a migration has changed the tables of a SQLite branch, revert the migration, or follow "
+                '"A SQLite branch cannot commit" in `outlast help TROUBLESHOOTING`. For any other cause, end the '
+                "branch and correct the data manually"
             )
         return Finding(
             severity=Severity.CRITICAL,

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from ..calls.running import OutsideWrites, RunningCall
-from ..calls.started import NOT_RETURNED, Started, contains_started
+from ..calls.started import NOT_RETURNED
 from ..manager import BranchId
 from .doubtful_outcomes import contains_bytes, http_status, looks_like_no_match
 
@@ -47,13 +47,13 @@ class AdapterAlarms:
             "find_done",
             key,
             "returned a result, which completes the step, although `do` can return Started(). Check that the step did "
-            "not need an approval. Return Started() from `find_done` if the step is still waiting for an answer",
+            "not need an approval. Return Started() from `find_done` if the step is still waiting for an answer. "
+            "If it already does, add Started to its return annotation",
         )
 
-    def check_returned_started(self, key: BranchId, returned: Any) -> None:
-        """Checks the return value of a `do` that has created a `Started`."""
-        if not isinstance(returned, Started) and not contains_started(returned):
-            self._alarm("do", key, NOT_RETURNED)
+    def started_not_returned(self, key: BranchId) -> None:
+        """Reports a `do` that has created a `Started`, but has returned None."""
+        self._alarm("do", key, NOT_RETURNED)
 
     def assumed_started(self, method: str, key: BranchId) -> None:
         """Reports a return value that only resembles `Started()`, and that Outlast has taken for it."""

@@ -83,7 +83,8 @@ class AdapterMethods:
         if self.search_skips_approval:
             _log.warning(
                 "%s.do uses Started, but find_done does not appear to. If find_done finds a step that is still waiting "
-                "for an answer, it must return Started(), because any other result completes the step",
+                "for an answer, it must return Started(), because any other result completes the step. If it already "
+                "does, add Started to its return annotation",
                 self.class_name,
             )
 

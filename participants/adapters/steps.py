@@ -125,8 +125,8 @@ class StepRunner:
                     method = "do"
                     with started.watching() as created:
                         value = await self._methods.watch(key, self._methods.call("do", key, payload))
-                    if created:
-                        self._methods.alarms.check_returned_started(key, value)
+                    if created and value is None:
+                        self._methods.alarms.started_not_returned(key)
                     # `return` instead of `raise` must not commit a declined payment. An ordinary step is compensated.
                     if isinstance(value, Refuse) and record.kind != "step":
                         raise value

@@ -3,11 +3,12 @@
 Any other return value completes the step. A forgotten `return` would therefore approve a request that nobody has seen.
 """
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from types import FunctionType
+from types import FunctionType, ModuleType
 from typing import Any, Final
 
 from .running import RunningCall, current_call
@@ -58,9 +59,11 @@ def check_completion(call: RunningCall, value: object, *, declares_started: bool
         return  # `result_of` refuses it
     if contains_started(value):
         raise call.fail("bad_result", f"returned Started() inside a {type(value).__name__}: return it on its own")
-    if call.created_started and declares_started:
+    # With any other value, the object may have been an unused default, as in `answers.get(key, Started())`.
+    lacks_return = call.created_started and value is None
+    if lacks_return and declares_started:
         raise call.fail("bad_result", "created Started() but did not return it: write `return Started()`")
-    if call.created_started:
+    if lacks_return:
         call.alarm(NOT_RETURNED, is_loss=True, fails_rehearsal=False)
     elif declares_started:
         call.alarm(
@@ -73,11 +76,22 @@ def check_completion(call: RunningCall, value: object, *, declares_started: bool
 
 def contains_started(value: object) -> bool:
     """Whether `Started()` is an item of `value`, as in `return Started(), ticket`. It would be encoded as `{}`."""
-    if isinstance(value, dict):
-        return Started in map(type, value.values())
-    return isinstance(value, list | tuple) and Started in map(type, value)
+    if not isinstance(value, dict | list | tuple):
+        return False
+    items = value.values() if isinstance(value, dict) else value
+    # By type, because `isinstance` would evaluate a lazy proxy.
+    return any(item is Started or issubclass(type(item), Started) for item in items)
 
 
 def mentions_started(function: Callable[..., Any]) -> bool:
-    """Whether the function's code names `Started`. Its helpers are not inspected."""
-    return any("Started" in layer.__code__.co_names for layer in layers_of(function) if type(layer) is FunctionType)
+    """Whether the function's code or return annotation refers to `Started`. Its helpers are not inspected."""
+    for layer in layers_of(function):
+        if type(layer) is not FunctionType:
+            continue
+        names = {*layer.__code__.co_names, *re.findall(r"\w+", str(layer.__annotations__.get("return")))}
+        found = [layer.__globals__.get(name) for name in names]
+        if "Started" in names:  # perhaps as `outlast.Started`
+            found += [getattr(each, "Started", None) for each in found if type(each) is ModuleType]
+        if any(each is Started for each in found):
+            return True
+    return False

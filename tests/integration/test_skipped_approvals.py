@@ -6,6 +6,7 @@ from outlast import Operations, Started
 from outlast.coordinator.protocol import messages
 from outlast.coordinator.protocol.messages import Do, Done, Pending, Refused
 from outlast.participants.calls import running
+from outlast.participants.calls.started import mentions_started
 from tests.support import adapters
 from tests.support.adapters import Blind
 from tests.support.postgres_bench import bench as postgres_bench
@@ -34,6 +35,10 @@ def forget_return():
     Started()
 
 
+def unused_default():
+    return {"ann": "approved"}.get("ann", Started())
+
+
 def in_tuple():
     return Started(), 7
 
@@ -47,6 +52,8 @@ def in_dict():
     [
         (Started, Started, messages.Started, False),
         (Started | None, lambda: None, Done, False),
+        (Started | str, unused_default, Done, False),
+        (Started, unused_default, Done, True),
         (Started, forget_return, Refused, False),
         (object, in_tuple, Refused, False),
         (object, in_dict, Refused, False),
@@ -80,6 +87,8 @@ async def test_an_operation_is_refused_for_a_clear_mistake_and_causes_an_alarm_f
         (Started, messages.Started, False),
         (lambda: None, Done, False),
         (lambda: Started, messages.Started, True),
+        (unused_default, Done, False),
+        (lambda: (Started, 7), messages.Started, True),
         (in_tuple, messages.Started, True),
         (in_dict, messages.Started, True),
         (forget_return, Done, True),
@@ -115,7 +124,27 @@ class Waiting(Completing):
         return Started() if self.has_ticket else None
 
 
-@pytest.mark.parametrize(("kind", "answer"), [(Completing, Done), (Waiting, messages.Started)])
+class Delegating(Waiting):
+    async def find_done(self, branch, payload) -> Started | None:
+        return await super().find_done(branch, payload)
+
+
+@pytest.mark.parametrize(
+    ("source", "mentions"),
+    [
+        ("import outlast\ndef do(): return outlast.Started()", True),
+        ("from outlast import Started as Open\ndef do(): return Open()", True),
+        ("def do(): return State.Started", False),
+    ],
+)
+def test_only_outlasts_own_class_counts_as_started(source, mentions):
+    exec(source, names := {})
+    assert mentions_started(names["do"]) is mentions
+
+
+@pytest.mark.parametrize(
+    ("kind", "answer"), [(Completing, Done), (Waiting, messages.Started), (Delegating, messages.Started)]
+)
 async def test_a_search_that_would_skip_an_approval_is_reported_from_the_start(opened, caplog, kind, answer):
     async with opened(kind) as adapter:
         assert ("it must return Started()" in caplog.text) == (answer is Done)
