@@ -88,10 +88,17 @@ def mentions_started(function: Callable[..., Any]) -> bool:
     for layer in layers_of(function):
         if type(layer) is not FunctionType:
             continue
-        names = {*layer.__code__.co_names, *re.findall(r"\w+", str(layer.__annotations__.get("return")))}
+        names = {*layer.__code__.co_names, *_names_in_return_annotation(layer)}
         found = [layer.__globals__.get(name) for name in names]
         if "Started" in names:  # perhaps as `outlast.Started`
             found += [getattr(each, "Started", None) for each in found if type(each) is ModuleType]
         if any(each is Started for each in found):
             return True
     return False
+
+
+def _names_in_return_annotation(function: FunctionType) -> list[str]:
+    try:
+        return re.findall(r"\w+", str(function.__annotations__.get("return")))
+    except NameError:  # Python 3.14 evaluates annotations here, and a name may be imported only for type checkers
+        return []
