@@ -1,12 +1,13 @@
 """Events: a service publishes them through a transactional outbox, and a saga delivers each one to each subscriber.
 
-event          the limits of an event, and how a branch publishes one
-outbox         the interface to the event tables of one database
-relay          delivers events from the tables to their subscribers
-payload        how an event travels in a saga step
-batches        how several events share one saga
-subscribers    under which names services receive each topic
-absences       how long events have had no subscriber
-conflicts      events that are blocked by another saga
-first_cluster  which of the configured nodes deliver the events
+event           the limits of an event, and how a branch publishes one
+outbox          the interface to the event tables of one database
+relay           delivers events from the tables to their subscribers
+payload         how an event travels in a saga step
+batches         how several events share one saga
+subscribers     under which names services receive each topic
+absences        how long events have had no subscriber
+conflicts       events that are blocked by another saga
+wrong_database  events that come from a copy of the registered service's database
+first_cluster   which of the configured nodes deliver the events
 """

@@ -43,6 +43,7 @@ from .first_cluster import Listing, nodes_of_first_cluster
 from .outbox import Census, Count, Outbox, Waiting
 from .payload import payload_of
 from .subscribers import Subscribers
+from .wrong_database import WrongDatabase
 
 _log = logging.getLogger(__name__)
 
@@ -125,6 +126,7 @@ class Relay:
         """The discovered nodes at the time when the client was created."""
         self._subscribers = Subscribers()
         self._conflicts = Conflicts()
+        self._wrong_database = WrongDatabase(outbox, settings.name)
         self._listeners: Mapping[str, Collection[str]] = {}
         """The subscribers of each topic."""
         self._batched: Mapping[str, Collection[str]] = {}
@@ -194,6 +196,7 @@ class Relay:
         return None
 
     async def _delivered(self, message: Do, events: Sequence[str], listener: str) -> Answer | None:
+        self._wrong_database.rule_out()
         try:
             await self._end(events, listener)
         except Unavailable as error:
@@ -480,6 +483,7 @@ class Relay:
                 _log.info("splitting batch %s into %d events for %s: %s", saga.gid, len(events), listener, saga.reason)
                 way.sizes[topic].failed(len(events), loop.time())
                 return False
+            await self._wrong_database.check(listener, ids[0], has_ended=saga.ended)
             if saga.committed and saga.ended:
                 await self._end(ids, listener)  # the rows may have reappeared
             elif not saga.committed:
@@ -511,6 +515,7 @@ class Relay:
         try:
             async with self._ways[listener].submitting:
                 saga = await self._client.submit(steps, protocol="saga", key=_key_of(event, listener), wait="none")
+            await self._wrong_database.check(listener, event.id, has_ended=saga.ended)
             if saga.ended:
                 # The deleted row has reappeared after a failover or a crash.
                 await self._end([event.id], listener)

@@ -4,6 +4,8 @@ Each error message names the setting or table to change.
 """
 
 import logging
+import re
+import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
@@ -195,8 +197,9 @@ async def _create_table(session: Session, name: str) -> None:
     """Creates a table if it is missing. Raises `Misconfigured` if this user may not, and the driver's errors."""
     if not await has_table(session, name):
         existing = await session.rows("SHOW TABLES")
+        comment = f" COMMENT 'Outlast ID {secrets.token_hex(8)}'" if name == "outlast_branches" else ""
         try:
-            await session.run(TABLES[name])
+            await session.run(TABLES[name] + comment)
         except asyncmy.errors.MySQLError as error:
             if code_of(error) not in ACCESS_DENIED:
                 raise
@@ -206,6 +209,20 @@ async def _create_table(session: Session, name: str) -> None:
             ) from None
         report_created([name], [str(table) for (table,) in existing])
     await session.rows(f"SELECT 1 FROM {name} LIMIT 1")  # noqa: S608  # our own names
+
+
+async def identity_of(session: Session, database: str) -> str:
+    """Describes the database, so that the leader can notice a switch. Raises the driver's errors.
+
+    The servers have no identifier that survives a failover. A table's comment does, and it changes if a migration drops
+    all of Outlast's tables. A table has no ID if it was created manually, or before version 0.3.0.
+    """
+    rows = await session.rows(
+        "SELECT table_comment FROM information_schema.tables"
+        " WHERE table_schema = DATABASE() AND table_name = 'outlast_branches'"
+    )
+    found = re.search(r"Outlast ID (\w+)", str(rows[0][0])) if rows else None
+    return database if found is None else f"{database} (ID {found[1]})"
 
 
 async def has_table(session: Session, name: str) -> bool:

@@ -22,7 +22,7 @@ from ..prepared.connection import Connection, Locked
 from ..prepared.connection_queue import Rank
 from ..prepared.database import ROW, PreparedDatabase, Tombstone
 from ..prepared.lock_watch import LockWatch, Wait
-from .checks import Fitness
+from .checks import Fitness, identity_of
 from .connections import Connections
 from .decisions import GRACE_S, Decisions, Held
 from .dial import lock_within_s
@@ -105,8 +105,8 @@ class MariaDbDatabase(PreparedDatabase):
     async def open(self) -> None:
         """Connects, checks the server, and creates missing tables. Raises `Misconfigured` or `Unavailable`."""
         await self.connections.open()
-        self.identity = self._address.database  # the servers have no identifier that survives a failover
-        async with self.connections.borrow("could not check for replicas", Rank.LISTING) as session:
+        async with self.connections.borrow("could not inspect the database", Rank.LISTING) as session:
+            self.identity = await identity_of(session, self._address.database)
             self._inherited.update(await self._list(session))
             await self._replicas.look(session)
             if not self._replicas.are_waited_for:  # otherwise the write in `is_decided` might wait for a replica

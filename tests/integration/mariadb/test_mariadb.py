@@ -244,6 +244,22 @@ async def test_a_decision_that_the_server_acknowledges_but_does_not_apply_is_not
     await emptied(bench)
 
 
+@pytest.mark.parametrize("has_id", [True, False], ids=["current table", "table of version 0.2.0"])
+async def test_the_identity_changes_if_all_tables_are_dropped_but_not_if_they_are_rebuilt(bench, has_id):
+    if not has_id:
+        await bench.sql("ALTER TABLE outlast_branches COMMENT ''")
+        await bench.restart()
+    identity = bench.manager.database_identity
+    await bench.sql("OPTIMIZE TABLE outlast_branches")
+    await bench.restart()
+    assert bench.manager.database_identity == identity
+    for (table,) in await bench.sql("SHOW TABLES"):
+        if table.startswith("outlast_"):
+            await bench.sql(f"DROP TABLE {table}")
+    await bench.restart()
+    assert bench.manager.database_identity != identity
+
+
 async def test_the_same_branch_of_another_database_is_left_alone(bench, each_server):
     await each_server.create_database(f"{bench.database}_b")
     other = await stocked(each_server, f"{bench.database}_b")

@@ -14,7 +14,7 @@ from outlast.coordinator.protocol.messages import Answer, Do, Done, Pending, Ref
 from outlast.participants.events.batches import BATCH_LIMIT, BatchSize, batch_payload
 from outlast.participants.events.outbox import Waiting
 from outlast.participants.manager import Envelope
-from tests.support.virtual_events import MemoryOutbox, Stock, World, disturbed, play
+from tests.support.virtual_events import MemoryOutbox, Orders, Stock, World, disturbed, play
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -262,3 +262,22 @@ def test_large_events_make_small_batches() -> None:
 @pytest.mark.parametrize("data", ["{", '{"a": 1e400}', '{"\\u0024result": "x"}'])
 def test_unusual_data_does_not_travel_in_a_batch(data: str) -> None:
     assert batch_payload([*events(2), *events(1, data)]) is None
+
+
+@pytest.mark.parametrize("stock", [Stock, BatchStock])
+@pytest.mark.parametrize("is_copy", [True, False], ids=["copy of the database", "same database"])
+def test_an_unregistered_instance_raises_an_alarm_only_if_its_database_is_a_copy(stock, is_copy, caplog):
+    async def main(world: World) -> None:
+        world.stock, other = stock(), Orders()
+        if not is_copy:
+            other.outbox = world.orders.outbox
+        await world.services("one")
+        await world.register("one", "stock", "placed", operations=world.stock.operations)
+        await world.serve("orders.too", other, name="orders", coordinators=(world.url("one"),))
+        for key in "abc":
+            other.outbox.publish(key=key)
+        await asyncio.sleep(90)
+        assert sorted(world.stock.told.values()) == [1, 2, 3]
+        assert caplog.text.count("registered as orders probably uses another database") == is_copy
+
+    play(main)
