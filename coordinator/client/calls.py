@@ -322,13 +322,14 @@ def _gave_up(
 ) -> ClientError:
     """The exception to raise after the last attempt. `what` describes the request and how it failed."""
     status, code = (None, None) if answer is None else (answer.status, answer.code)
+    # A node's "nothing was done" covers only one attempt, whereas this message is about the whole request.
+    what = what.removesuffix("; nothing was done")
     if perhaps_done:
-        # The last response may say that it had no effect, which covers only that attempt.
         is_earlier = answer is not None and not may_have_been_done(answer.status, answer.code)
         which = "an earlier attempt" if is_earlier else "one of its attempts"
         text = f"{what}; the request's outcome is unknown, because {which} may have taken effect"
         return OutcomeUnknown(text, code=code, status=status, key=key, gid=gid)
-    text = f"{what.removesuffix('; nothing was done')}; nothing was done"  # the node may have said so already
+    text = f"{what}; nothing was done"
     if answer is not None and status == 429:
         retry_after_s = answer.retry_after_s if answer.retry_after_s is not None else BACKOFF_MAX_S
         return Overloaded(text, code=code, status=status, retry_after_s=retry_after_s)

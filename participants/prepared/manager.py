@@ -345,8 +345,8 @@ class PreparedManager:
                 self._memory.remember(gid, key, step.branch)
                 if kind is Commit and type(step.answer) is Contradicted:
                     _log.error(
-                        "ALARM: branch %s of %s must be committed, but it is %s; was it ended manually, or lost in a "
-                        "failover?",
+                        "ALARM: branch %s of %s must be committed, but it is %s. It may have been ended manually, or "
+                        "lost in a failover or in a restore from a dump",
                         message.branch,
                         message.gid,
                         step.answer.state,

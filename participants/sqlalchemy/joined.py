@@ -53,8 +53,8 @@ class JoinedSession:
         engine = _bind_of(session)
         if not isinstance(engine, Engine):
             raise ValueError(  # noqa: TRY004
-                f"the session is not bound to one engine, or is enlisted in another branch. Each database needs its own"
-                f" session: pass {maker}(engine)"
+                "the session cannot be enlisted: either it is already enlisted in another branch, or it is not bound "
+                f"directly to an engine. Each database needs its own session: pass {maker}(engine)"
             )
         self.session = session
         self.engine = engine

@@ -32,8 +32,8 @@ def transaction(decision: str | None = "commit", state: str | None = None, **fie
     }
 
 
-def problem(status: int, code: str, *, retry_after_s: float | None = None) -> bytes:
-    body: dict[str, Any] = {"type": f"urn:x:{code}", "title": "T", "status": status, "detail": "D", "code": code}
+def problem(status: int, code: str, *, retry_after_s: float | None = None, detail: str = "D") -> bytes:
+    body: dict[str, Any] = {"type": f"urn:x:{code}", "title": "T", "status": status, "detail": detail, "code": code}
     headers = {"Content-Type": "application/problem+json"}
     if retry_after_s is not None:
         body["retry_after_s"] = retry_after_s

@@ -38,6 +38,7 @@ const EXPIRED = "This link has expired. Ask whoever sent it for a new one.";
 const ANSWERED = "This request was already answered. The answer cannot be changed.";
 const CLOSED = "This request is closed: it was already answered, was cancelled, or has timed out.";
 const OVER = `${CLOSED} Your answer has no effect.`;
+const TOO_LATE = "This request was already answered, and the first answer stands. Your answer has no effect.";
 const NOT_YET = "This request is not ready for your answer yet, so your answer was not saved. "
   + "You can answer later with the same link.";
 const NOT_NOW = "Your answer was not accepted: this request is either not ready yet or closed. Open the link again later.";
@@ -87,6 +88,7 @@ async function stateOf(path) {
 async function whyNotOpen(path) {
   const { isOpen, closed } = await stateOf(path);
   if (isOpen) return NOT_YET;
+  if (closed === ANSWERED) return TOO_LATE;
   return closed ? OVER : NOT_NOW;
 }
 

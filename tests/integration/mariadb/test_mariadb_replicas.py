@@ -304,7 +304,7 @@ async def test_checker_catches_a_participant_that_trusts_the_replaced_server(cap
         pass
 
     monkeypatch.setattr("outlast.participants.mariadb.session.Session.settled", at_once)
-    with pytest.raises(AssertionError, match="was it ended manually"):
+    with pytest.raises(AssertionError, match="may have been ended manually"):
         await the_participant_leaves_a_replaced_server(caplog, "mariadb")
 
 

@@ -368,7 +368,7 @@ async def test_a_branch_ended_manually_is_acknowledged_or_raises_an_alarm(bench,
     assert await bench.commit(committed) == acked(committed)
     assert "ALARM" not in caplog.text
     assert await bench.commit(rolled_back) == Contradicted(gid=rolled_back, branch="b", state="unknown")
-    assert "was it ended manually" in caplog.text
+    assert "may have been ended manually" in caplog.text
 
 
 async def test_two_concurrent_finishes_of_a_branch_both_succeed(bench):

@@ -160,7 +160,7 @@ async def test_a_session_may_be_closed_before_the_end(bank: Bank, client: Client
         async with AsyncSession(engine) as session:
             async with tx.enlist("bank", session):
                 session.add(Account(name="new", balance=0))
-            with pytest.raises(ValueError, match="is enlisted in another branch"):
+            with pytest.raises(ValueError, match="is already enlisted in another branch"):
                 source_of(session)
             session.add(Account(name="newer", balance=0))
             await session.commit()

@@ -124,3 +124,10 @@ async def test_command_tries_another_node_after_a_slow_rejection(monkeypatch):
     async with Caller(["http://n1", "http://n2"]) as caller:
         answer = await caller.anywhere("POST", "/v1/transactions", body={}, within_s=5)
     assert answer.status == 200
+
+
+async def test_an_unknown_outcome_does_not_also_say_that_nothing_was_done():
+    refusal = problem(403, "forbidden", detail="the token lacks a role; nothing was done")
+    async with scripted_nodes(each(UNKNOWN), each(refusal)) as nodes, nodes.client() as client:
+        with pytest.raises(OutcomeUnknown, match="the token lacks a role; the request's outcome is unknown"):
+            await client.submit([Branch("stock")], key="order-1")
