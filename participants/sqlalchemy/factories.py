@@ -47,7 +47,10 @@ def make_async_session(factory: Any, bind: "AsyncConnection", block: SessionBloc
 
 def needs_final_commit(session: Session) -> bool:
     """Whether the block ends with `session.commit()`. A needless commit would run a factory's listeners again."""
-    return not isinstance(session, _FactorySession) or session.in_transaction() or bool(session.dirty)
+    if not isinstance(session, _FactorySession) or session.dirty:
+        return True
+    # Even reading an expired attribute after a commit begins a new transaction.
+    return session.in_transaction() and not session.has_only_read()
 
 
 def _class_and_options(factory: Any, base: type, wanted: str) -> tuple[Any, dict[str, Any]]:

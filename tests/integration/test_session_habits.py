@@ -139,6 +139,43 @@ async def test_a_factorys_commit_listener_runs_once_for_each_commit(bench, end, 
     assert await committed(bench, work) == expected
 
 
+@on("sqlite", "postgres", "mariadb")
+@pytest.mark.parametrize(
+    ("then", "expected"),
+    [
+        (Session.flush, (1, 1)),
+        (pay, (2, 2)),
+        (lambda session: session.execute(text("UPDATE account SET balance = balance - 1")), (2, 2)),
+    ],
+    ids=["nothing", "changed object", "statement"],
+)
+async def test_reading_after_a_commit_does_not_run_the_commit_listeners_again(bench, then, expected):
+    def work(branch):
+        maker = sessionmaker()
+        event.listen(maker, "after_commit", lambda _: branch.publish("paid", "ann", {}))
+        with branch.session(maker) as session:
+            ann = pay(session)
+            session.commit()
+            assert ann.balance == 99
+            then(session)
+        assert ann.name == "ann"
+
+    assert await committed(bench, work) == expected
+
+
+@on("postgres", "mariadb")
+async def test_refreshing_after_a_commit_does_not_run_an_async_sessions_listeners_again(bench):
+    async def work(branch):
+        async with branch.session(async_sessionmaker()) as session:
+            event.listen(session.sync_session, "after_commit", lambda _: branch.publish("paid", "ann", {}))
+            ann = await session.run_sync(pay)
+            await session.commit()
+            await session.refresh(ann)
+        assert ann.balance == 99
+
+    assert await committed(bench, work) == (1, 1)
+
+
 @on("sqlite")
 async def test_a_change_that_a_commit_listener_makes_is_flushed(bench):
     def work(branch):
