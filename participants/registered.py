@@ -22,6 +22,7 @@ from .calls.running import OutsideWrites
 from .calls.thread_pool import ThreadPool
 from .calls.validate_call import SecondValidation, has_validate_call
 from .calls.wrappers import has_only_decorators_of, hints_of, signature_of
+from .events.aliases import AliasPath, aliased_values, aliases_of, expecting_aliases, keyword_for
 from .events.event import EventKey
 from .events.payload import data_of
 
@@ -63,6 +64,7 @@ class RegisteredFunction:
 
     __slots__ = (
         "after",
+        "aliases",
         "declared_kinds",
         "declared_result",
         "defaults",
@@ -110,6 +112,8 @@ class RegisteredFunction:
         self.declared_result: Any = Any
         """The return type that typed calls expect."""
         self.defaults: dict[str, Any] = {}
+        self.aliases: dict[str, list[AliasPath]] = {}
+        """Only for a handler. An operation refuses a field that is not the name of a parameter."""
         for parameter in parameters:
             if parameter.kind is parameter.VAR_KEYWORD:
                 raise TypeError(
@@ -123,8 +127,13 @@ class RegisteredFunction:
             advice = _USE_BOUND_METHOD if parameter.name == "branch" else _USE_PARTIAL
             if parameter.name not in hints:
                 raise TypeError(f"{what}: parameter {parameter.name!r} needs an annotation, such as int. {advice}")
+            if hears and (aliases := aliases_of(hints[parameter.name], parameter.default)):
+                self.aliases[parameter.name] = aliases
             try:
-                self.kinds[parameter.name] = Converter(with_constraints_of(parameter.default, hints[parameter.name]))
+                with expecting_aliases(parameter.name in self.aliases):
+                    self.kinds[parameter.name] = Converter(
+                        with_constraints_of(parameter.default, hints[parameter.name])
+                    )
             except TypeError as error:
                 raise TypeError(
                     f"{what}: a payload cannot be checked against the annotation {parameter.name}: "
@@ -138,7 +147,8 @@ class RegisteredFunction:
         self.required = self.kinds.keys() - self.defaults.keys()
         self.own_defaults: set[str] = set()
         """In a function that follows an operation: the parameters that do not need the operation's default."""
-        self.second_validation = SecondValidation(self.kinds) if has_validate_call(function) else None
+        with expecting_aliases(bool(self.aliases)):
+            self.second_validation = SecondValidation(self.kinds) if has_validate_call(function) else None
 
     @property
     def reserves(self) -> bool:
@@ -157,7 +167,7 @@ class RegisteredFunction:
         except Malformed as error:
             raise Refuse(f"bad_payload: {error}") from error
         fields = {field: value for field, value in data.items() if field in self.kinds}
-        return fields | dict.fromkeys(self.key_parameters, event.get("key"))
+        return aliased_values(data, self.aliases) | fields | dict.fromkeys(self.key_parameters, event.get("key"))
 
     def call(self, arguments: dict[str, Any], *, refusable: bool) -> Call:
         """Binds the function to these arguments. Raises `Refuse` if they do not match its parameters."""
@@ -165,6 +175,8 @@ class RegisteredFunction:
         for name in self.field_defaults:
             if name not in arguments and self.second_validation is None:  # `validate_call` applies them itself
                 arguments[name] = self.default(name)
+        if self.aliases and self.second_validation is not None:
+            arguments = {keyword_for(name, self.aliases.get(name, ())): value for name, value in arguments.items()}
         writes = self.outside_writes(refusable=refusable)
         check = self._check_result if self.result_types or self.declared_result is not Any else None
         return Call(self.name, lambda target: self.function(target, **arguments), writes, check, self.placement)
@@ -270,7 +282,7 @@ class RegisteredFunction:
         accepted: the operation has already run with these arguments, so a class's validation must not refuse them now.
         """
         for missing in sorted(self.required - arguments.keys()):
-            hint = _HANDLER_HINTS.get(missing, "") if self.hears else ""
+            hint = _HANDLER_HINTS.get(missing, ", but the event's data has no such field") if self.hears else ""
             raise Refuse(f"bad_arguments: {self.name} needs {missing}{hint}")
         for key, value in arguments.items():
             converter = self.kinds.get(key)

@@ -4,6 +4,7 @@ event           the limits of an event, and how a branch publishes one
 outbox          the interface to the event tables of one database
 relay           delivers events from the tables to their subscribers
 payload         how an event travels in a saga step
+aliases         the Pydantic aliases of a handler's parameters
 batches         how several events share one saga
 subscribers     under which names services receive each topic
 absences        how long events have had no subscriber

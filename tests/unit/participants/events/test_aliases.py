@@ -1,0 +1,52 @@
+"""A handler receives the same value under a Pydantic alias as Pydantic itself would pass."""
+
+from typing import Annotated
+
+import pytest
+from pydantic import AliasChoices, AliasPath, Field, create_model, validate_call
+
+from outlast import Operations, Refuse
+from outlast.coordinator.reading.json_text import json_plain
+
+
+def by_default(branch, quantity: int = Field(1, alias="qty")):
+    return quantity
+
+
+def by_choices(branch, quantity: Annotated[int, Field(validation_alias=AliasChoices("quantity", "qty"))] = 1):
+    return quantity
+
+
+def by_annotation(branch, quantity: Annotated[int, Field(alias="qty")] = 1):
+    return quantity
+
+
+def delivered(handler, data):
+    operations = Operations()
+    operations.on("placed")(handler)
+    return operations.run(None, json_plain({"op": "placed", "key": "7", "data": data}))
+
+
+@pytest.mark.parametrize("function", [by_default, by_annotation, by_choices])
+@pytest.mark.parametrize("is_decorated", [False, True])
+def test_a_handler_finds_a_field_under_its_alias(function, is_decorated):
+    plain = validate_call(function)
+    handler = plain if is_decorated else function
+    assert delivered(handler, {"qty": 5, "other": 0}) == plain(None, qty=5) == 5
+    assert delivered(handler, {}) == plain(None) == 1
+    with pytest.raises(Refuse, match="bad_arguments"):
+        delivered(handler, {"qty": "many"})
+
+
+def test_a_field_with_the_name_of_the_parameter_still_counts():
+    assert delivered(by_default, {"quantity": 3}) == 3
+
+
+@pytest.mark.parametrize("lines", [[{"qty": 5}], [{}], [], None, "text", {"0": {"qty": 5}}])
+def test_an_alias_can_be_a_path(lines):
+    field = Field(1, validation_alias=AliasPath("lines", 0, "qty"))
+
+    def handler(branch, quantity: int = field):
+        return quantity
+
+    assert delivered(handler, {"lines": lines}) == create_model("Plain", quantity=(int, field))(lines=lines).quantity
