@@ -25,6 +25,7 @@
     blockers        reports the holders of the locks that branches wait for
     failed_operations
                     remembers the latest unhandled exception of each branch
+    tracebacks      logs a repeated traceback only occasionally
     sandbox         runs operations in a transaction that is never committed, for tests
     null            a participant without data, for benchmarks
     shop/           the worked example: inventory, payments, orders, and an audit of all three

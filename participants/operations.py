@@ -81,10 +81,11 @@ from .calls.started import Started as Started  # noqa: PLC0414  # likewise
 from .calls.thread_pool import ThreadPool
 from .calls.wrappers import name_of, warn_if_decorated_later
 from .events.event import EventKey as EventKey  # noqa: PLC0414  # likewise
-from .failed_operations import remember
+from .failed_operations import remember, summarize
 from .manager import BranchId
 from .registered import After as After  # noqa: PLC0414  # likewise
 from .registered import RegisteredFunction
+from .tracebacks import needs_traceback
 from .typed import (
     B,
     F,
@@ -520,10 +521,16 @@ def refusal_of(error: BaseException, about: BranchId | str) -> Refuse:
     """
     if isinstance(error, Refuse):
         return error
+    with_traceback = True
     if isinstance(about, BranchId):
         remember(about, error)
+        with_traceback = needs_traceback(about, error)
         about = f"branch {about.branch} of {about.gid}"
-    _log.error("unhandled exception in %s", about, exc_info=error)
+    if with_traceback:
+        _log.error("unhandled exception in %s", about, exc_info=error)
+    else:
+        summary = summarize(error).text(with_message=True)
+        _log.error("unhandled exception in %s, with the same traceback as before: %s", about, summary)
     refusal = Refuse(OPERATION_FAILED)
     refusal.__cause__ = error
     return refusal

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from outlast.cluster.local import ports
+from outlast.participants import tracebacks
 from outlast.participants.null import NullManager
 from outlast.participants.server import Participant, start
 from tests import fuzz
@@ -74,6 +75,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         (left_out if is_quick or marks & unasked else selected).append(item)
     config.hook.pytest_deselected(items=left_out)
     items[:] = selected
+
+
+def pytest_runtest_setup() -> None:
+    """Tests reuse gids, so a failure in one test would look like the retry of a failure in an earlier one."""
+    tracebacks._logged_s.clear()
 
 
 @pytest.fixture

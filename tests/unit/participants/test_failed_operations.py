@@ -5,9 +5,10 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from outlast.participants import failed_operations
+from outlast.participants import failed_operations, tracebacks
 from outlast.participants.failed_operations import described, remember
 from outlast.participants.manager import BranchId
+from outlast.participants.operations import refusal_of
 from outlast.participants.per_branch import PerBranchManager
 from outlast.participants.settings import ServerSettings, SettingsError
 from tests.support.logs import Replicas
@@ -78,3 +79,18 @@ async def test_a_follower_shows_the_exception_of_an_ended_transaction(tmp_path):
         gid = (await leader.submit("stock", wait="ended")).json["gid"]
         await eventually(lambda: (txn := follower.node.ledger.get(gid)) and txn.ended_at)
         assert (await follower.show(gid))["branches"][0]["exception"] == "KeyError"
+
+
+def test_a_retry_that_fails_in_the_same_way_is_logged_in_one_line(caplog, monkeypatch):
+    def logs_traceback(key, text):
+        try:
+            int(text)
+        except ValueError as error:
+            refusal_of(error, key)
+        return caplog.records[-1].exc_info is not None
+
+    assert [logs_traceback(KEY, text) for text in ("one", "two", "one")] == [True, True, False]
+    assert caplog.messages[-1].endswith("ValueError: invalid literal for int() with base 10: 'one'")
+    assert logs_traceback(BranchId("failing-1-2", "b"), "one")
+    monkeypatch.setattr(tracebacks, "REPEAT_S", 0.0)
+    assert logs_traceback(KEY, "one")

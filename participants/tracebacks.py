@@ -1,0 +1,34 @@
+"""Keeps the retries of failing work from filling the log with the same traceback.
+
+A backlog of events for a broken handler is retried for as long as the handler stays broken, and one traceback through
+an ORM has more than a hundred lines.
+"""
+
+import threading
+import time
+import traceback
+from typing import Final
+
+from .failed_operations import REMEMBERED_LIMIT, summarize
+from .manager import BranchId
+
+REPEAT_S: Final = 600.0
+"""After this time a traceback is logged again, because the log may have been rotated."""
+
+_logged_s: Final[dict[tuple[BranchId, int], float]] = {}
+"""When each traceback was last logged, by branch and fingerprint, oldest first."""
+_lock: Final = threading.Lock()
+
+
+def needs_traceback(key: BranchId, error: BaseException) -> bool:
+    """Whether to log the traceback of `error`: False if the branch has recently failed in the same way."""
+    lines = tuple((frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__))
+    entry, now_s = (key, hash((summarize(error), lines))), time.monotonic()
+    with _lock:
+        if entry in _logged_s and now_s - _logged_s[entry] < REPEAT_S:
+            return False
+        _logged_s.pop(entry, None)
+        _logged_s[entry] = now_s
+        if len(_logged_s) > REMEMBERED_LIMIT:
+            del _logged_s[next(iter(_logged_s))]
+    return True
