@@ -10,6 +10,7 @@ heuristics    reports transactions whose data an operator must check
 capacity      reports a full ledger, and idempotency keys that expire early
 expiry        reports certificates that expire soon
 credentials   reports incomplete rotations of tokens and certificates
+probes        has the leader test its token and CA on each participant
 mix_ups       reports participants that use another database, or serve another cluster with the same name
 causes        reports participants that cannot use their database
 findings      the findings, their severity, and the exit status

@@ -14,7 +14,7 @@ from outlast.coordinator.protocol.causes import cause_in
 from ..http_client import ApiResponse, BadCertificate, Caller, Unreachable
 from ..local.moved_participant import rename_warning
 from ..response_checks import NODE, PAGE, PARTICIPANTS, TRANSACTION, Shape, awaited, fits
-from . import credentials, expiry, heuristics, mix_ups
+from . import credentials, expiry, heuristics, mix_ups, probes
 from .capacity import judge_capacity
 from .causes import database_finding
 from .findings import (
@@ -70,6 +70,8 @@ class ClusterFacts:
     refused: list[dict[str, Any]] = field(default_factory=list)
     expiries: list[expiry.Expiry] = field(default_factory=list)
     loaded: credentials.Loaded = field(default_factory=dict)
+    untrusted: dict[str, str] = field(default_factory=dict)
+    """For each participant that the leader cannot call because of a token or a certificate: the error."""
     trouble: str | None = None
     now: float = 0.0
 
@@ -150,6 +152,8 @@ async def look(caller: Caller) -> ClusterFacts:
             facts.refused, _ = await _pages(caller, facts, "state=aborted&results=false", newer_s=LATELY_S)
     except _Silent as error:
         facts.trouble = str(error)
+    if facts.participants:
+        facts.untrusted = await probes.look(caller, next(node.url for node in facts.nodes if node.says))
     names = {node.url: node.says["node"] if node.says else node.url for node in facts.nodes}
     facts.expiries = await expiry.look(caller, names, facts.participants or ())
     facts.loaded = await credentials.look(caller, {node.says["node"]: node.url for node in facts.nodes if node.says})
@@ -254,12 +258,16 @@ def _status(answer: ApiResponse, *, is_reconciling: bool) -> TransactionStatus |
 
 def judge(facts: ClusterFacts, report: Report, *, limit_s: float) -> None:
     """Add the findings about the cluster. A node that is down is a finding, not a gap: the others have its data."""
-    report.seen += [f"node {node.says['node']}" for node in facts.nodes if node.says is not None]
+    report.seen += dict.fromkeys(f"node {says['node']}" for says in facts.said)  # a proxy repeats one of the nodes
     report.findings += expiry.judge(facts.expiries, facts.now)  # this may be why no node answers
     if not report.seen:
         # The nodes may be healthy, and merely unreachable from here.
         why = "; ".join(f"{node.url}: {node.trouble}" for node in facts.nodes)
-        report.unseen.append(Unseen(where="cluster", why=f"no node responded: {why}. Start any nodes that are down"))
+        if any(node.rejects_token for node in facts.nodes):
+            why = f"the doctor needs a token that the nodes accept (--token-file): {why}"
+        else:
+            why = f"no node responded: {why}. Start any nodes that are down"
+        report.unseen.append(Unseen(where="cluster", why=why))
         return
     if facts.participants is None or facts.unfinished is None or facts.heuristics is None:
         report.unseen.append(Unseen(where="transactions and participants", why=facts.trouble or "no leader"))
@@ -458,6 +466,14 @@ def _participants(facts: ClusterFacts, limit_s: float) -> Iterable[Finding]:
         if each["reachable"]:
             if (cause := cause_in(each)) is not None:
                 yield database_finding(each["name"], cause)
+            if (trouble := facts.untrusted.get(each["name"])) is not None:
+                yield finding(
+                    f"participant {each['name']}",
+                    Severity.WARNING,
+                    "participant_down",
+                    f"the leader cannot call the participant at {each['url']}: {trouble}",
+                    _remedy_for_participant(each["name"], trouble),
+                )
             continue
         since = seconds_of(each.get("down_since"))
         long = since is not None and facts.now - since > limit_s

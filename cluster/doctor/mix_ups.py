@@ -21,8 +21,8 @@ def changed_databases(registered: Iterable[Mapping[str, Any]], now: float) -> It
                 what="the participant has a different database or recreated tables; see the ALARM in the leader's log",
                 todo=(
                     "unless you have moved its data, check whether it has the wrong DSN, has lost its disk or its "
-                    "outlast_* tables, or shares its name with another instance (`outlast help TROUBLESHOOTING`); this "
-                    "finding clears after an hour"
+                    "outlast_* tables, or shares its name or its URL with another service "
+                    "(`outlast help TROUBLESHOOTING`); this finding clears after an hour"
                 ),
                 since=since,
             )

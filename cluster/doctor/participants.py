@@ -224,26 +224,31 @@ def judge(
 
 
 def _cut_off(where: str, facts: ParticipantFacts, cluster: str | None, limit_s: float) -> Finding | None:
-    """The finding about a participant that has reached none of this cluster's nodes for longer than the limit."""
+    """The finding about a participant that none of this cluster's nodes responds to, or accepts."""
     ours = [each for each in facts.coordinators if each["cluster"] in (None, cluster)]
-    if not ours or not all(each["trouble"] and _is_old(each["since"], facts.now, limit_s) for each in ours):
+    if not ours or not all(each["trouble"] for each in ours):
         return None
+    rejection = next((each for each in ours if "status 401" in each["trouble"]), None)
+    # An outage may end by itself, but a rejected token stays rejected.
+    if rejection is None and not all(_is_old(each["since"], facts.now, limit_s) for each in ours):
+        return None
+    shown = rejection or ours[0]
     urls = dict.fromkeys(url for each in ours for url in (each["url"], *each["discovered"]))
     return Finding(
         severity=Severity.WARNING,
         code="participant_cut_off",
         where=where,
         what=(
-            f"it cannot reach any node that it knows ({', '.join(urls)}): {ours[0]['trouble']}; it can neither resolve "
+            f"it cannot reach any node that it knows ({', '.join(urls)}): {shown['trouble']}; it can neither resolve "
             "in-doubt branches nor send events"
         ),
         todo=(
             "give the participant a token that the nodes accept (--token-file), and restart it"
-            if "status 401" in ours[0]["trouble"]
+            if rejection is not None
             else "restart the participant with the URLs of the current nodes (--register or --coordinator, or "
             "`coordinators` in its ServerSettings); if its URLs are correct, check its network, token and CA"
         ),
-        since=ours[0]["since"],
+        since=shown["since"],
     )
 
 

@@ -35,14 +35,14 @@ def rename_warning(old: Mapping[str, Any], new: Mapping[str, Any], *, same_serve
     if old["url"] == new["url"] or not shared or not (same_server or shared == topics):
         return None
     return (
-        f"{old['name']} and {new['name']} both subscribe to {', '.join(sorted(shared))}, and each gets its own copy of "
-        "the events that are published while their URLs differ. If they are two names of one service, it can handle "
-        "those events twice: see how to rename a subscriber in `outlast help EVENTS`"
+        f"{old['name']} and {new['name']} both subscribe to {', '.join(sorted(shared))}. That is normal for separate "
+        "services. If you have renamed one to the other, the service may handle some events twice, because the two "
+        "names have had different URLs: see how to rename a subscriber in `outlast help EVENTS`"
     )
 
 
 def tell_of_rename(name: str, url: str, topics: Collection[str], registered: Sequence[Mapping[str, Any]]) -> None:
-    """Warn on stderr if registering `name` at `url` may make a renamed subscriber handle events twice.
+    """Warn on stderr if registering `name` at `url` may duplicate events, or divert another subscriber's.
 
     registered: the cluster's participants before the registration.
 
@@ -53,6 +53,12 @@ def tell_of_rename(name: str, url: str, topics: Collection[str], registered: Seq
     for other in registered:
         if other is before:
             continue
+        if other["url"] == url and other.get("topics") and (before is None or before["url"] != url):
+            say(
+                f"the subscriber {other['name']} is registered at the same URL, so {name} will receive its events. "
+                f"That is correct if you are renaming a service. Otherwise, stop {name} now and give it another URL",
+                on_stderr=True,
+            )
         if before is None:
             warning = rename_warning(other, after)
         elif other["url"] == before["url"]:  # it leaves the other name behind

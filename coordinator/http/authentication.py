@@ -68,8 +68,8 @@ def authenticate(head: Head, credentials: Credentials) -> Caller:
     caller = callers.by_hash.get(token_hash(given))
     if caller is None:
         raise WrongToken(
-            "the token is in neither token_file nor callers_file. If it is new, copy the callers file to every node, "
-            "and send each of them SIGHUP"
+            "this node does not know the token. Check that the token is current, and belongs to this cluster. If it is "
+            "new, copy the callers file to every node, and send each of them SIGHUP"
         )
     return replace(caller, credentials=_bearer(given))
 

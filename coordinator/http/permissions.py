@@ -90,7 +90,7 @@ def require_participants(caller: Caller, participants: Iterable[str]) -> None:
         # The other participants are not named, because the caller may not see the transaction.
         raise NotPermitted(
             f"{caller.name} is limited to the participants {', '.join(sorted(caller.participants))} in callers_file, "
-            "but this request concerns another one; nothing was done"
+            "but this request involves a participant outside that list; nothing was done"
         )
 
 

@@ -85,8 +85,8 @@ class DatabaseChanges:
             self._seen[name] = _Seen(epoch, database, time.time_ns() // 1_000_000)
             _log.error(
                 "ALARM: participant %s now uses the database %r instead of %r. Unless you have moved its data, check "
-                "whether it has the wrong DSN, has lost its disk or its outlast_* tables, or shares its name with "
-                "another instance",
+                "whether it has the wrong DSN, has lost its disk or its outlast_* tables, or shares its name or "
+                "its URL with another service",
                 name,
                 database,
                 before.database,

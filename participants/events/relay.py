@@ -23,6 +23,7 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
 from itertools import chain
 from math import inf
@@ -366,16 +367,29 @@ class Relay:
     async def _connected(self, discovered: Sequence[str]) -> Client:
         """Returns a client of the first coordinator's cluster. Only one is used: idempotency keys are per cluster."""
         settings = self._settings
-        nodes = await nodes_of_first_cluster(settings.coordinators, discovered, self._listing_at)
+        rejecting: list[str] = []
+        ask = partial(self._listing_at, rejecting=rejecting)
+        try:
+            nodes = await nodes_of_first_cluster(settings.coordinators, discovered, ask)
+        except Unavailable as error:
+            if not rejecting:
+                raise
+            raise Unavailable(
+                f"cannot use the cluster of {settings.coordinators[0]}: {rejecting[0]} rejects this service's token "
+                "(status 401). Restart the service with a token that the nodes accept"
+            ) from error
         client = Client(nodes, token=settings.coordinator_token, ca=settings.coordinator_ca)
         return await client.__aenter__()
 
-    async def _listing_at(self, url: str) -> Listing | None:
+    async def _listing_at(self, url: str, rejecting: list[str]) -> Listing | None:
+        """Asks a node about its cluster. Adds `url` to `rejecting` if the node rejects the token."""
         token, ca = self._settings.coordinator_token, self._settings.coordinator_ca
         async with Client([url], token=token, ca=ca, patience_s=_AGAIN_S) as client:
             try:
                 found = await client.cluster()
-            except ClientError:
+            except ClientError as error:
+                if error.status == HTTPStatus.UNAUTHORIZED:
+                    rejecting.append(url)
                 return None
         return Listing(found.cluster, {node.url for node in found.nodes})
 

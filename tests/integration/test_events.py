@@ -93,7 +93,9 @@ async def test_an_event_that_always_fails_holds_up_its_key_until_it_is_given_up(
     assert txn["gid"] in finding["where"]
     assert "placed" in finding["what"]
     assert await of("fails") == []
-    await outlast("tx", "resolve", txn["gid"], "--branch", "placed", "--commit", "--note", "nobody wants it")
+    resolve = ["tx", "resolve", txn["gid"], "--branch", "placed", "--commit", "--note", "nobody wants it"]
+    assert await asyncio.to_thread(main, [*resolve, "--url", world.cluster.urls[0]]) == 0
+    assert "Outlast will not deliver this event to " in capsys.readouterr().out
     await eventually(lambda: of("fails"), "the next one goes on")
 
     async def all_there() -> bool:

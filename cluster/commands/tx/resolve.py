@@ -14,7 +14,7 @@ from ..nodes import add_participant_access, participant_access, participant_toke
 from ..options import show_examples
 from ..terminal import FAILED, OK, UNKNOWN, complain, print_json
 from .bulk import objection
-from .output import PATIENCE_S, a_gid, is_saga, path_to, print_as_asked
+from .output import PATIENCE_S, a_gid, event_keys_of, is_saga, path_to, print_as_asked
 
 
 def resolve_arguments(command: argparse.ArgumentParser) -> None:
@@ -75,7 +75,8 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
     if not arguments.tell:
         print_as_asked(arguments, txn)
         if not arguments.json:
-            print(f"recorded; the participant was not notified. {_if_not_done_yet(txn, arguments.outcome)}")
+            advice = _if_not_done_yet(txn, arguments.branch, arguments.outcome)
+            print(f"recorded; the participant was not notified. {advice}")
         return OK
     if not can_tell:
         trouble = "--tell cannot run a saga step"
@@ -99,10 +100,13 @@ def _declines_to_skip_step(arguments: argparse.Namespace, txn: dict[str, Any]) -
     return objection(effect, "Record the step as done anyway?") is not None
 
 
-def _if_not_done_yet(txn: dict[str, Any], outcome: str) -> str:
+def _if_not_done_yet(txn: dict[str, Any], branch: str, outcome: str) -> str:
     """What remains to be done after a resolution. Most operators have done the work, and must not repeat it."""
     if not is_saga(txn):
         return "If you have not ended the branch in its database yet, do so now, or run this again with --tell"
+    first = txn["branches"][0]
+    if event_keys_of(txn) and branch == first["branch"] and first["kind"] == "retry":  # not a batch
+        return f"Outlast will not deliver this event to {first['participant']} again, so handle it manually if needed"
     if outcome == "commit" and txn["decision"] == "abort":
         return "The saga has aborted, but Outlast will not compensate this step, so the step's effects remain"
     if outcome == "commit":

@@ -9,6 +9,7 @@ from math import inf
 from typing import Final
 
 from ...ledger.verdicts import Participant
+from ...protocol.messages import Gid
 from ...restore.questions import NoAnswer
 from ..exchange import HttpResponse, Request, Route, answer
 from .route_group import Parts, RouteGroup
@@ -57,5 +58,13 @@ class Probes(RouteGroup):
         try:
             await self._inquiry.questions.get(participant, "/healthz", within_s=_WITHIN_S)
         except NoAnswer as error:
-            return str(error) if error.status in _NOT_REACHED else None
+            if error.status in _NOT_REACHED:
+                return str(error)
+        # `/healthz` needs no token. Any gid will do here; without one, the participant would list all of its branches.
+        path = f"/branches?gid={Gid(self._ledger.cluster, 1, 0)}"
+        try:
+            await self._inquiry.questions.get(participant, path, within_s=_WITHIN_S)
+        except NoAnswer as error:
+            if error.status == HTTPStatus.UNAUTHORIZED:
+                return "the participant rejects the leader's token (status 401)"
         return None

@@ -79,7 +79,7 @@ async def test_the_services_of_one_django_project_may_share_a_topic(node, urls, 
 async def test_a_renamed_subscriber_is_warned_when_it_moves_without_its_old_name(register, urls):
     old, new = urls
     await register("stock", old)
-    assert await register("depot", old) == ""
+    assert WARNING not in await register("depot", old)
     assert WARNING in await register("depot", new)
 
 
@@ -97,3 +97,10 @@ async def test_moving_a_backlog_to_a_subscriber_of_the_same_topic_warns_of_dupli
     await eventually(has_backlog)
     assert await asyncio.to_thread(main, ["participants", "move", "stock", new, "--url", node.url]) == 0
     assert WARNING in capsys.readouterr().err
+
+
+async def test_a_service_that_takes_over_the_url_of_a_subscriber_gets_one_warning(register, urls):
+    await register("stock", urls[0])
+    await register("mail", urls[1])
+    assert "stock is registered at the same URL, so mail will receive its events" in await register("mail", urls[0])
+    assert await register("mail", urls[0]) == ""
