@@ -180,6 +180,9 @@ async def test_the_web_ui_works_under_a_path_prefix(tab: Tab, scripted: Scripted
             await tab.write(TOKEN)
             await tab.press("Enter")
             await tab.sees("ann/17")
+            async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {TOKEN}"}) as session:
+                flow = await session.get(f"http://127.0.0.1:{port}/outlast/v1/flows/ann%2F17")
+                assert (await flow.json())["key"] == "ann/17"
             await tab.run("location.hash = '#/flow/ann%2F17'")
             await tab.click("test-1-")
             await tab.click("Abort …")
