@@ -22,7 +22,7 @@ from .calls.running import OutsideWrites
 from .calls.thread_pool import ThreadPool
 from .calls.validate_call import SecondValidation, has_validate_call
 from .calls.wrappers import has_only_decorators_of, hints_of, signature_of
-from .events.aliases import AliasPath, aliased_values, aliases_of, expecting_aliases, keyword_for
+from .events.aliases import AliasPath, aliases_of, expecting_aliases, field_values
 from .events.event import EventKey
 from .events.payload import data_of
 
@@ -166,8 +166,8 @@ class RegisteredFunction:
             data = data_of(self.name, event)
         except Malformed as error:
             raise Refuse(f"bad_payload: {error}") from error
-        fields = {field: value for field, value in data.items() if field in self.kinds}
-        return aliased_values(data, self.aliases) | fields | dict.fromkeys(self.key_parameters, event.get("key"))
+        fields = field_values(data, self.kinds, self.aliases)
+        return fields | dict.fromkeys(self.key_parameters, event.get("key"))
 
     def call(self, arguments: dict[str, Any], *, refusable: bool) -> Call:
         """Binds the function to these arguments. Raises `Refuse` if they do not match its parameters."""
@@ -175,8 +175,6 @@ class RegisteredFunction:
         for name in self.field_defaults:
             if name not in arguments and self.second_validation is None:  # `validate_call` applies them itself
                 arguments[name] = self.default(name)
-        if self.aliases and self.second_validation is not None:
-            arguments = {keyword_for(name, self.aliases.get(name, ())): value for name, value in arguments.items()}
         writes = self.outside_writes(refusable=refusable)
         check = self._check_result if self.result_types or self.declared_result is not Any else None
         return Call(self.name, lambda target: self.function(target, **arguments), writes, check, self.placement)

@@ -70,8 +70,8 @@ class ClusterFacts:
     refused: list[dict[str, Any]] = field(default_factory=list)
     expiries: list[expiry.Expiry] = field(default_factory=list)
     loaded: credentials.Loaded = field(default_factory=dict)
-    untrusted: dict[str, str] = field(default_factory=dict)
-    """For each participant that the leader cannot call because of a token or a certificate: the error."""
+    untrusted: dict[str, str] | None = field(default_factory=dict)
+    """The leader's token and certificate errors, by participant. None if its probes did not finish."""
     trouble: str | None = None
     now: float = 0.0
 
@@ -271,6 +271,8 @@ def judge(facts: ClusterFacts, report: Report, *, limit_s: float) -> None:
         return
     if facts.participants is None or facts.unfinished is None or facts.heuristics is None:
         report.unseen.append(Unseen(where="transactions and participants", why=facts.trouble or "no leader"))
+    elif facts.untrusted is None:
+        report.unseen.append(Unseen(where="the leader's access to participants", why="its probes did not finish"))
     report.findings += _nodes(facts)
     report.findings += _participants(facts, limit_s)
     report.findings += mix_ups.changed_databases(facts.participants or (), facts.now)
@@ -466,7 +468,7 @@ def _participants(facts: ClusterFacts, limit_s: float) -> Iterable[Finding]:
         if each["reachable"]:
             if (cause := cause_in(each)) is not None:
                 yield database_finding(each["name"], cause)
-            if (trouble := facts.untrusted.get(each["name"])) is not None:
+            if (trouble := (facts.untrusted or {}).get(each["name"])) is not None:
                 yield finding(
                     f"participant {each['name']}",
                     Severity.WARNING,

@@ -9,18 +9,20 @@ from typing import Final
 from ..http_client import Caller, Unreachable
 from ..response_checks import Shape, fits, printable
 
-_PATIENCE_S: Final = 5.0
+_PATIENCE_S: Final = 10.0
 _PROBES: Final[Shape] = {"unreachable": [{"participant": printable, "trouble": lambda value: isinstance(value, str)}]}
 
 
-async def look(caller: Caller, node_url: str) -> dict[str, str]:
-    """The token and certificate errors, by participant. Empty if the node is older, or the caller may not probe."""
+async def look(caller: Caller, node_url: str) -> dict[str, str] | None:
+    """The token and certificate errors, by participant, or None if the probes did not finish."""
     try:
         answer = await caller.once("GET", f"{node_url}/v1/probes", within_s=_PATIENCE_S)
     except Unreachable:
-        return {}  # the other checks report the nodes and participants that do not respond
+        return None
+    if answer.status >= 500:
+        return None
     if answer.status != 200 or not fits(answer.body, _PROBES):
-        return {}
+        return {}  # the node is older, or the caller's role may not probe
     return {
         row["participant"]: row["trouble"]
         for row in answer.body["unreachable"]

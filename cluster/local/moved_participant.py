@@ -56,7 +56,7 @@ def tell_of_rename(name: str, url: str, topics: Collection[str], registered: Seq
         if other["url"] == url and other.get("topics") and (before is None or before["url"] != url):
             say(
                 f"the subscriber {other['name']} is registered at the same URL, so {name} will receive its events. "
-                f"That is correct if you are renaming a service. Otherwise, stop {name} now and give it another URL",
+                f"Sharing a URL is expected during a rename. Otherwise, stop {name} now and give it another URL",
                 on_stderr=True,
             )
         if before is None:

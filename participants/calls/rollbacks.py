@@ -120,6 +120,11 @@ class RollbackGuard:
         call = call_of(self._branch)
         return [] if call is None or _is_cleanup() else call.history.writes_since(position)
 
+    def may_have_changed_rows(self, position: int) -> bool:
+        """False only if the call is known to have done no more than read and publish since `position`."""
+        call = call_of(self._branch)
+        return call is None or not all(each.is_event for each in call.history.writes_since(position))
+
     def would_lose_writes(self, position: int) -> bool:
         """Whether any of the `undoable_writes` is certain."""
         return any(each.is_certain for each in self.undoable_writes(position))

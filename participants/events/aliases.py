@@ -5,7 +5,7 @@ Handlers ignore unknown fields, so an ignored alias would silently replace the e
 
 import typing
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeAlias
 
@@ -24,23 +24,23 @@ def aliases_of(hint: Any, default: Any) -> list[AliasPath]:
     return []
 
 
-def aliased_values(data: Mapping[str, Any], aliases: Mapping[str, Sequence[AliasPath]]) -> dict[str, Any]:
-    """The value of each parameter that `data` contains under an alias."""
-    found = {}
+def field_values(
+    data: Mapping[str, Any], names: Iterable[str], aliases: Mapping[str, Sequence[AliasPath]]
+) -> dict[str, Any]:
+    """The values in `data` for the parameters `names`.
+
+    A parameter's own name comes before its aliases, as in version 0.2.0, unless an alias refers to that field.
+    """
+    found = {name: data[name] for name in names if name in data and name not in aliases}
+    claimed = {path[0] for paths in aliases.values() for path in paths}
     for name, paths in aliases.items():
-        for path in paths:
+        for path in paths if name in claimed else ([name], *paths):
             try:
                 found[name] = _value_at(data, path)
             except LookupError:
                 continue
             break
     return found
-
-
-def keyword_for(name: str, paths: Sequence[AliasPath]) -> str:
-    """The keyword under which `validate_call` expects the parameter `name`."""
-    keywords = [str(path[0]) for path in paths if len(path) == 1]
-    return keywords[0] if keywords and name not in keywords else name
 
 
 @contextmanager

@@ -314,6 +314,8 @@ class Relay:
                 left = await self._outbox.left(listener, events) if events else ()
                 before_s = asyncio.get_running_loop().time() - _ASK_AGAIN_S
                 for event, since_s in events.items():
+                    if event not in left:
+                        self._wrong_database.note_deleted(listener, event)
                     if event not in left or since_s < before_s:
                         self._release(listener, event)
                 way.after, way.news = 0, True
@@ -497,7 +499,7 @@ class Relay:
                 _log.info("splitting batch %s into %d events for %s: %s", saga.gid, len(events), listener, saga.reason)
                 way.sizes[topic].failed(len(events), loop.time())
                 return False
-            await self._wrong_database.check(listener, ids[0], has_ended=saga.ended)
+            await self._wrong_database.check(listener, ids[0], saga)
             if saga.committed and saga.ended:
                 await self._end(ids, listener)  # the rows may have reappeared
             elif not saga.committed:
@@ -529,7 +531,7 @@ class Relay:
         try:
             async with self._ways[listener].submitting:
                 saga = await self._client.submit(steps, protocol="saga", key=_key_of(event, listener), wait="none")
-            await self._wrong_database.check(listener, event.id, has_ended=saga.ended)
+            await self._wrong_database.check(listener, event.id, saga)
             if saga.ended:
                 # The deleted row has reappeared after a failover or a crash.
                 await self._end([event.id], listener)

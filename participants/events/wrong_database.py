@@ -3,12 +3,14 @@
 A staging copy that has production's node URLs and token can submit events without registering. Each saga ends by
 deleting its event in the registered service's database, so the copy's own row outlives the saga.
 
-A database crash can bring a deleted row back too. The check therefore stops as soon as the cluster has reported one
-delivery to this relay.
+A database crash can bring a deleted row back too. The check therefore stops as soon as one delivery has been recorded
+in this database.
 """
 
 import logging
 from typing import Final
+
+from outlast.coordinator.client import TransactionResult
 
 from .outbox import Outbox
 
@@ -32,13 +34,18 @@ class WrongDatabase:
         self._is_ruled_out = True
         self._watched.clear()
 
-    async def check(self, listener: str, event: str, *, has_ended: bool) -> None:
+    def note_deleted(self, listener: str, event: str) -> None:
+        """Records that the row of an event is gone, normally because another instance has recorded its delivery."""
+        if (listener, event) in self._watched:
+            self.rule_out()
+
+    async def check(self, listener: str, event: str, saga: TransactionResult) -> None:
         """Checks the result of submitting an event's saga. Raises `Unavailable`."""
-        if not has_ended:
+        if not saga.ended:
             if not self._is_ruled_out and len(self._watched) < _WATCHED_LIMIT:
                 self._watched.add((listener, event))
             return
-        if (listener, event) not in self._watched:
+        if (listener, event) not in self._watched or saga.branches[-1].resolved is not None:
             return
         if not await self._outbox.left(listener, [event]):
             self.rule_out()
@@ -47,7 +54,7 @@ class WrongDatabase:
             _log.error(
                 "ALARM: event %s was delivered to %s, but the cluster did not record the delivery in this database. "
                 "The service that is registered as %s probably uses another database. If this instance is a staging "
-                "or test copy, stop it now, because that cluster's subscribers are receiving its events",
+                "or test copy, stop it now, because the real subscribers are receiving its events",
                 event,
                 listener,
                 self._name,

@@ -9,7 +9,6 @@ from sqlalchemy.exc import ResourceClosedError
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
 from ..calls.session_watch import merged_states
-from ..calls.write_recognition import Effect, effect_of
 from .readded import ReaddedObjects
 from .session_block import LOST_BY_CLOSE, SessionBlock
 
@@ -25,9 +24,6 @@ class BranchSession(Session):
         """The objects that the end of the block has detached. Their states outlive them."""
         self._inserted: WeakSet[InstanceState[Any]] = WeakSet()
         self._changed_attributes: WeakKeyDictionary[InstanceState[Any], set[str]] = WeakKeyDictionary()
-        self.has_new_work = True
-        """False from the operation's own commit or rollback until the session may have changed something again."""
-        self._watches_statements = False
 
     def begin(self, nested: bool = False) -> SessionTransaction:
         """Sets the savepoint at once."""
@@ -129,21 +125,9 @@ class BranchSession(Session):
                 self._changed_attributes.setdefault(state, set()).update(names)
 
     def has_only_read(self) -> bool:
-        """Whether the session has only read since the operation's own commit or rollback."""
-        is_pending = bool(self.new or self.deleted or self.dirty)
-        return self.is_active and not (self.has_new_work or is_pending or self.in_nested_transaction())
-
-    def transaction_ended(self) -> None:
-        """Starts to watch for further changes, unless the block itself is ending."""
-        if self.block.ending or not isinstance(self.bind, Connection):
-            return
-        self.has_new_work = False
-        if not self._watches_statements:
-            self._watches_statements = True
-            event.listen(self.bind, "before_cursor_execute", self._note_statement)
-
-    def _note_statement(self, _connection: Connection, _cursor: Any, statement: str, *_details: Any) -> None:
-        self.has_new_work = self.has_new_work or effect_of(statement) is not Effect.NONE
+        """Whether the block has only read since the operation's own commit."""
+        is_pending = self._has_unflushed_changes() or self.readded.need_check or self.in_nested_transaction()
+        return self.is_active and not is_pending and self.block.is_unchanged_since_commit()
 
     def transaction_began(self) -> None:
         """Starts afresh for a new outermost transaction."""
@@ -176,7 +160,6 @@ def _pending_to_persistent(session: BranchSession, instance: Any) -> None:
 @event.listens_for(BranchSession, "detached_to_persistent")
 def _detached_to_persistent(session: BranchSession, instance: Any) -> None:
     session.readded.attached(instance)
-    session.has_new_work = True
 
 
 @event.listens_for(BranchSession, "before_commit")
@@ -188,12 +171,6 @@ def _before_commit(session: BranchSession) -> None:
 def _after_transaction_create(session: BranchSession, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
         session.transaction_began()
-
-
-@event.listens_for(BranchSession, "after_transaction_end", insert=True)
-def _after_transaction_end(session: BranchSession, transaction: SessionTransaction) -> None:
-    if transaction.parent is None:
-        session.transaction_ended()
 
 
 # The driver only hears of a commit or rollback if the session has sent a statement. These listeners cover the other

@@ -22,6 +22,11 @@ class ReaddedObjects:
     def __init__(self) -> None:
         self._unchecked: list[Any] = []
 
+    @property
+    def need_check(self) -> bool:
+        """Whether `require_rows` has any objects to check."""
+        return bool(self._unchecked)
+
     def inserted(self, instance: Any) -> None:
         """Records that the session has inserted `instance`."""
         _inserted_in_branches.add(inspect(instance))

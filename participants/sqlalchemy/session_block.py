@@ -131,6 +131,12 @@ class SessionBlock:
         """Whether the caller is handling an exception that was raised inside the block."""
         return sys.exception() is not None and sys.exception() is not self._outer_exception
 
+    def is_unchanged_since_commit(self) -> bool:
+        """Whether the session has committed, and neither a write nor `session.begin()` has followed."""
+        if not self._has_committed or self._start is None or self._explicit is not None:
+            return False
+        return not self.guard.may_have_changed_rows(self._start[1])
+
     def leave(self) -> None:
         """Call this when the block's body has ended, before the last commit or rollback."""
         self.ending = True

@@ -146,8 +146,10 @@ async def test_a_factorys_commit_listener_runs_once_for_each_commit(bench, end, 
         (Session.flush, (1, 1)),
         (pay, (2, 2)),
         (lambda session: session.execute(text("UPDATE account SET balance = balance - 1")), (2, 2)),
+        (lambda session: session.connection().connection.cursor().execute("UPDATE account SET balance = 98"), (2, 2)),
+        (lambda session: session.info["branch"].execute("UPDATE account SET balance = 98"), (2, 2)),
     ],
-    ids=["nothing", "changed object", "statement"],
+    ids=["nothing", "changed object", "statement", "raw cursor", "branch"],
 )
 async def test_reading_after_a_commit_does_not_run_the_commit_listeners_again(bench, then, expected):
     def work(branch):
@@ -157,6 +159,7 @@ async def test_reading_after_a_commit_does_not_run_the_commit_listeners_again(be
             ann = pay(session)
             session.commit()
             assert ann.balance == 99
+            session.info["branch"] = branch
             then(session)
         assert ann.name == "ann"
 

@@ -31,7 +31,7 @@ def delivered(handler, data):
 @pytest.mark.parametrize("is_decorated", [False, True])
 def test_a_handler_finds_a_field_under_its_alias(function, is_decorated):
     plain = validate_call(function)
-    handler = plain if is_decorated else function
+    handler = validate_call(function, config={"validate_by_name": True}) if is_decorated else function
     assert delivered(handler, {"qty": 5, "other": 0}) == plain(None, qty=5) == 5
     assert delivered(handler, {}) == plain(None) == 1
     with pytest.raises(Refuse, match="bad_arguments"):
@@ -50,3 +50,21 @@ def test_an_alias_can_be_a_path(lines):
         return quantity
 
     assert delivered(handler, {"lines": lines}) == create_model("Plain", quantity=(int, field))(lines=lines).quantity
+
+
+def test_an_alias_can_be_the_name_of_a_parameter():
+    def handler(
+        branch,
+        number: int = Field(alias="order"),
+        event: int = Field(alias="number"),
+        customer: Annotated[int, Field(validation_alias=AliasPath("customer", "id"))] = 0,
+    ):
+        return number, event, customer
+
+    data = {"number": 1, "order": 2, "customer": {"id": 4}}
+    assert delivered(handler, data) == validate_call(handler)(None, **data) == (2, 1, 4)
+
+
+def test_validate_call_fails_instead_of_using_the_default_if_it_accepts_only_the_alias():
+    with pytest.raises(ValueError, match="Unexpected keyword argument"):
+        delivered(validate_call(by_default), {"qty": 5})

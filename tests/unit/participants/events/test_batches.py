@@ -281,3 +281,25 @@ def test_an_unregistered_instance_raises_an_alarm_only_if_its_database_is_a_copy
         assert caplog.text.count("registered as orders probably uses another database") == is_copy
 
     play(main)
+
+
+def test_rows_that_reappear_after_a_crash_do_not_make_a_second_instance_look_like_a_copy(caplog):
+    async def main(world: World) -> None:
+        other = Orders()
+        outbox = other.outbox = world.orders.outbox
+        await world.services("one", name=None)  # it only records the deliveries, so the other instance submits all
+        await world.register("one", "stock", "placed")
+        await world.serve("orders.too", other, name="orders", coordinators=(world.url("one"),))
+        world.stock.refuses = lambda: True
+        outbox.publish()
+        await asyncio.sleep(2)
+        (row,) = outbox.delivery.items()
+        world.stock.refuses = lambda: False
+        await world.delivered(1)
+        outbox.publish()
+        await world.delivered(1, 2)
+        outbox.delivery.update([row])
+        await world.delivered(1, 2)
+        assert "another database" not in caplog.text
+
+    play(main)
