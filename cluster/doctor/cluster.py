@@ -272,7 +272,7 @@ def judge(facts: ClusterFacts, report: Report, *, limit_s: float) -> None:
     if facts.participants is None or facts.unfinished is None or facts.heuristics is None:
         report.unseen.append(Unseen(where="transactions and participants", why=facts.trouble or "no leader"))
     elif facts.untrusted is None:
-        report.unseen.append(Unseen(where="the leader's access to participants", why="its probes did not finish"))
+        report.unseen.append(Unseen(where="access to participants", why="the leader's probes did not finish"))
     report.findings += _nodes(facts)
     report.findings += _participants(facts, limit_s)
     report.findings += mix_ups.changed_databases(facts.participants or (), facts.now)

@@ -233,7 +233,7 @@ def _cut_off(where: str, facts: ParticipantFacts, cluster: str | None, limit_s: 
     if rejection is None and not all(_is_old(each["since"], facts.now, limit_s) for each in ours):
         return None
     shown = rejection or ours[0]
-    problem = "it cannot reach any node that it knows" if rejection is None else "no node accepts its token"
+    problem = "it cannot reach any node that it knows" if rejection is None else "it cannot authenticate to any node"
     urls = dict.fromkeys(url for each in ours for url in (each["url"], *each["discovered"]))
     return Finding(
         severity=Severity.WARNING,

@@ -17,7 +17,8 @@ AliasPath: TypeAlias = Sequence[str | int]
 
 def aliases_of(hint: Any, default: Any) -> list[AliasPath]:
     """The aliases of a parameter, in order of preference."""
-    metadata = typing.get_args(hint)[1:] if typing.get_origin(hint) is typing.Annotated else ()
+    members = typing.get_args(hint) if typing.get_origin(hint) is typing.Union else (hint,)
+    metadata = [each for member in members for each in getattr(member, "__metadata__", ())]
     for field in filter(is_pydantic_field, (default, *reversed(metadata))):
         if (alias := getattr(field, "validation_alias", None) or field.alias) is not None:
             return [[each] if isinstance(each, str) else each.path for each in getattr(alias, "choices", [alias])]

@@ -29,7 +29,7 @@ from itertools import chain
 from math import inf
 from typing import Any, Final, NamedTuple, TypeVar
 
-from outlast.coordinator.client import Client, ClientError, KeyReused
+from outlast.coordinator.client import Client, ClientError, KeyReused, TransactionResult
 from outlast.coordinator.protocol.messages import Answer, Do, Done, Request
 from outlast.coordinator.reading.json_text import json_value
 
@@ -499,7 +499,7 @@ class Relay:
                 _log.info("splitting batch %s into %d events for %s: %s", saga.gid, len(events), listener, saga.reason)
                 way.sizes[topic].failed(len(events), loop.time())
                 return False
-            await self._wrong_database.check(listener, ids[0], saga)
+            await self._check_database(listener, ids[0], saga)
             if saga.committed and saga.ended:
                 await self._end(ids, listener)  # the rows may have reappeared
             elif not saga.committed:
@@ -509,6 +509,11 @@ class Relay:
                 way.sizes[topic].succeeded()
                 break
         return True
+
+    async def _check_database(self, listener: str, event: str, saga: TransactionResult) -> None:
+        # If an operator has resolved the last step, the event's row remains in the right database too.
+        if all(branch.resolved is None for branch in saga.branches):
+            await self._wrong_database.check(listener, event, has_ended=saga.ended)
 
     async def _send(self, listener: str, event: Waiting) -> None:
         """Submits the saga of an event. The idempotency key finds the saga if it already exists."""
@@ -531,7 +536,7 @@ class Relay:
         try:
             async with self._ways[listener].submitting:
                 saga = await self._client.submit(steps, protocol="saga", key=_key_of(event, listener), wait="none")
-            await self._wrong_database.check(listener, event.id, saga)
+            await self._check_database(listener, event.id, saga)
             if saga.ended:
                 # The deleted row has reappeared after a failover or a crash.
                 await self._end([event.id], listener)

@@ -10,8 +10,6 @@ in this database.
 import logging
 from typing import Final
 
-from outlast.coordinator.client import TransactionResult
-
 from .outbox import Outbox
 
 _log = logging.getLogger(__name__)
@@ -39,13 +37,13 @@ class WrongDatabase:
         if (listener, event) in self._watched:
             self.rule_out()
 
-    async def check(self, listener: str, event: str, saga: TransactionResult) -> None:
+    async def check(self, listener: str, event: str, *, has_ended: bool) -> None:
         """Checks the result of submitting an event's saga. Raises `Unavailable`."""
-        if not saga.ended:
+        if not has_ended:
             if not self._is_ruled_out and len(self._watched) < _WATCHED_LIMIT:
                 self._watched.add((listener, event))
             return
-        if (listener, event) not in self._watched or saga.branches[-1].resolved is not None:
+        if (listener, event) not in self._watched:
             return
         if not await self._outbox.left(listener, [event]):
             self.rule_out()

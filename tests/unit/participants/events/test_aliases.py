@@ -8,6 +8,8 @@ from pydantic import AliasChoices, AliasPath, Field, create_model, validate_call
 from outlast import Operations, Refuse
 from outlast.coordinator.reading.json_text import json_plain
 
+BY_NAME = {"validate_by_name": True, "validate_by_alias": False}
+
 
 def by_default(branch, quantity: int = Field(1, alias="qty")):
     return quantity
@@ -31,7 +33,7 @@ def delivered(handler, data):
 @pytest.mark.parametrize("is_decorated", [False, True])
 def test_a_handler_finds_a_field_under_its_alias(function, is_decorated):
     plain = validate_call(function)
-    handler = validate_call(function, config={"validate_by_name": True}) if is_decorated else function
+    handler = validate_call(function, config=BY_NAME) if is_decorated else function
     assert delivered(handler, {"qty": 5, "other": 0}) == plain(None, qty=5) == 5
     assert delivered(handler, {}) == plain(None) == 1
     with pytest.raises(Refuse, match="bad_arguments"):
@@ -63,8 +65,16 @@ def test_an_alias_can_be_the_name_of_a_parameter():
 
     data = {"number": 1, "order": 2, "customer": {"id": 4}}
     assert delivered(handler, data) == validate_call(handler)(None, **data) == (2, 1, 4)
+    assert delivered(validate_call(handler, config=BY_NAME), data) == (2, 1, 4)
 
 
 def test_validate_call_fails_instead_of_using_the_default_if_it_accepts_only_the_alias():
     with pytest.raises(ValueError, match="Unexpected keyword argument"):
         delivered(validate_call(by_default), {"qty": 5})
+
+
+def test_an_alias_inside_an_optional_annotation_counts():
+    def handler(branch, quantity: Annotated[int, Field(alias="qty")] | None = None):
+        return quantity
+
+    assert delivered(handler, {"qty": 5}) == 5
