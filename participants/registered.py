@@ -20,9 +20,9 @@ from .calls.outcomes import Refuse
 from .calls.placement import placement_of
 from .calls.running import OutsideWrites
 from .calls.thread_pool import ThreadPool
-from .calls.validate_call import SecondValidation, has_validate_call
+from .calls.validate_call import SecondValidation, configuration_of, has_validate_call
 from .calls.wrappers import has_only_decorators_of, hints_of, signature_of
-from .events.aliases import AliasPath, aliases_of, expecting_aliases, field_values
+from .events.aliases import AliasPath, aliases_of, expecting_aliases, field_values, keyword_of
 from .events.event import EventKey
 from .events.payload import data_of
 
@@ -73,6 +73,7 @@ class RegisteredFunction:
         "function",
         "hears",
         "key_parameters",
+        "keywords",
         "kinds",
         "name",
         "own_defaults",
@@ -149,6 +150,15 @@ class RegisteredFunction:
         """In a function that follows an operation: the parameters that do not need the operation's default."""
         with expecting_aliases(bool(self.aliases)):
             self.second_validation = SecondValidation(self.kinds) if has_validate_call(function) else None
+        self.keywords: dict[str, str] = {}
+        """For a handler with aliases and `validate_call`: the keyword that the decorator expects for each parameter."""
+        if self.aliases and (config := configuration_of(function)) is not None:
+            keywords = {
+                each.name: keyword_of(each.name, hints[each.name], each.default, config, self.kinds)
+                for each in parameters
+            }
+            if len(set(keywords.values())) == len(keywords):  # otherwise one argument would overwrite another
+                self.keywords = keywords
 
     @property
     def reserves(self) -> bool:
@@ -175,6 +185,8 @@ class RegisteredFunction:
         for name in self.field_defaults:
             if name not in arguments and self.second_validation is None:  # `validate_call` applies them itself
                 arguments[name] = self.default(name)
+        if self.keywords:
+            arguments = {self.keywords[name]: value for name, value in arguments.items()}
         writes = self.outside_writes(refusable=refusable)
         check = self._check_result if self.result_types or self.declared_result is not Any else None
         return Call(self.name, lambda target: self.function(target, **arguments), writes, check, self.placement)
@@ -281,7 +293,9 @@ class RegisteredFunction:
         """
         for missing in sorted(self.required - arguments.keys()):
             hint = _HANDLER_HINTS.get(missing, ", but the event's data has no such field") if self.hears else ""
-            raise Refuse(f"bad_arguments: {self.name} needs {missing}{hint}")
+            aliases = " or ".join(".".join(map(str, path)) for path in self.aliases.get(missing, ()))
+            field = f"{missing} (alias: {aliases})" if aliases else missing
+            raise Refuse(f"bad_arguments: {self.name} needs {field}{hint}")
         for key, value in arguments.items():
             converter = self.kinds.get(key)
             if converter is None:

@@ -23,6 +23,17 @@ def has_validate_call(function: Callable[..., Any]) -> bool:
     return any(inspect.getattr_static(layer, "raw_function", None) is not None for layer in layers_of(function))
 
 
+def configuration_of(function: Callable[..., Any]) -> Mapping[str, Any] | None:
+    """The `config` argument of the function's `validate_call`, or None if this version of Pydantic does not keep it."""
+    for layer in filter(inspect.isfunction, layers_of(function)):
+        if layer.__globals__.get("__name__", "").startswith("pydantic."):
+            # Pydantic has no public accessor.
+            call = inspect.getclosurevars(layer).nonlocals.get("wrapper")
+            config = getattr(getattr(call, "__self__", None), "config_wrapper", None)
+            return getattr(config, "config_dict", None)
+    return None
+
+
 class SecondValidation:
     """What `validate_call` will do to the arguments of one function. kinds: the function's own annotations."""
 

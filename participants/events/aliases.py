@@ -5,7 +5,7 @@ Handlers ignore unknown fields, so an ignored alias would silently replace the e
 
 import typing
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeAlias
 
@@ -18,6 +18,20 @@ AliasPath: TypeAlias = Sequence[str | int]
 def aliases_of(hint: Any, default: Any) -> list[AliasPath]:
     """The aliases of a parameter, in order of preference."""
     members = typing.get_args(hint) if typing.get_origin(hint) is typing.Union else (hint,)
+    return _aliases_in(members, default)
+
+
+def keyword_of(name: str, hint: Any, default: Any, config: Mapping[str, Any], names: Collection[str]) -> str:
+    """The keyword under which `validate_call(config=config)` expects the parameter `name`, which is one of `names`."""
+    paths = _aliases_in((hint,), default)  # Pydantic ignores an alias inside a union
+    keywords = [str(path[0]) for path in paths if len(path) == 1]
+    if not keywords or name in keywords or config.get("validate_by_alias") is False:
+        return name
+    accepts_name = config.get("validate_by_name") or config.get("populate_by_name")
+    return name if accepts_name and not any(each in names for each in keywords) else keywords[0]
+
+
+def _aliases_in(members: Iterable[Any], default: Any) -> list[AliasPath]:
     metadata = [each for member in members for each in getattr(member, "__metadata__", ())]
     for field in filter(is_pydantic_field, (default, *reversed(metadata))):
         if (alias := getattr(field, "validation_alias", None) or field.alias) is not None:

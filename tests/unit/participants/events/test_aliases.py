@@ -9,6 +9,7 @@ from outlast import Operations, Refuse
 from outlast.coordinator.reading.json_text import json_plain
 
 BY_NAME = {"validate_by_name": True, "validate_by_alias": False}
+CONFIGS = [{}, {"populate_by_name": True}, {"validate_by_name": True}, BY_NAME]
 
 
 def by_default(branch, quantity: int = Field(1, alias="qty")):
@@ -30,10 +31,10 @@ def delivered(handler, data):
 
 
 @pytest.mark.parametrize("function", [by_default, by_annotation, by_choices])
-@pytest.mark.parametrize("is_decorated", [False, True])
-def test_a_handler_finds_a_field_under_its_alias(function, is_decorated):
+@pytest.mark.parametrize("config", [None, *CONFIGS])
+def test_a_handler_finds_a_field_under_its_alias(function, config):
     plain = validate_call(function)
-    handler = validate_call(function, config=BY_NAME) if is_decorated else function
+    handler = function if config is None else validate_call(function, config=config)
     assert delivered(handler, {"qty": 5, "other": 0}) == plain(None, qty=5) == 5
     assert delivered(handler, {}) == plain(None) == 1
     with pytest.raises(Refuse, match="bad_arguments"):
@@ -68,13 +69,36 @@ def test_an_alias_can_be_the_name_of_a_parameter():
     assert delivered(validate_call(handler, config=BY_NAME), data) == (2, 1, 4)
 
 
-def test_validate_call_fails_instead_of_using_the_default_if_it_accepts_only_the_alias():
+@pytest.mark.parametrize("config", CONFIGS)
+def test_validate_call_does_not_resolve_aliases_a_second_time(config):
+    def refund(branch, payer: str = Field(alias="payee"), payee: str = Field(alias="payer")):
+        return payer, payee
+
+    data = {"payer": "customer", "payee": "shop"}
+    expected = validate_call(refund)(None, **data)
+    assert delivered(validate_call(refund, config=config), data) == expected == ("shop", "customer")
+
+
+def test_validate_call_fails_instead_of_using_the_default_if_it_accepts_only_a_path():
+    @validate_call
+    def handler(branch, quantity: Annotated[int, Field(validation_alias=AliasPath("line", "qty"))] = 1):
+        return quantity
+
     with pytest.raises(ValueError, match="Unexpected keyword argument"):
-        delivered(validate_call(by_default), {"qty": 5})
+        delivered(handler, {"line": {"qty": 5}})
 
 
+def test_the_error_for_a_missing_field_names_its_alias():
+    def handler(branch, quantity: int = Field(alias="qty")):
+        return quantity
+
+    with pytest.raises(Refuse, match=r"needs quantity \(alias: qty\), but"):
+        delivered(handler, {})
+
+
+@pytest.mark.filterwarnings(r"ignore:The '\w*alias' attribute")
 def test_an_alias_inside_an_optional_annotation_counts():
     def handler(branch, quantity: Annotated[int, Field(alias="qty")] | None = None):
         return quantity
 
-    assert delivered(handler, {"qty": 5}) == 5
+    assert delivered(handler, {"qty": 5}) == delivered(validate_call(handler), {"qty": 5}) == 5
