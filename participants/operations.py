@@ -423,7 +423,9 @@ class Operations:
         name, arguments = _parsed(payload)
         operation = self._operations.get(name)
         if operation is None:
-            raise Refuse(f"unknown_operation: {name:.60}")
+            may_be_event = arguments.keys() == {"key", "data"}
+            hint = "; if this is an event, the service at this URL has no handler for its topic" if may_be_event else ""
+            raise Refuse(f"unknown_operation: {name:.60}{hint}")
         return operation, operation.arguments_from(arguments) if operation.hears else arguments
 
     async def result(self, target: object, payload: bytes, *, within_s: float, most: int) -> bytes | None:

@@ -82,8 +82,12 @@ class Activity:
                 continue
             registered = self._node.ledger.participants
             topics = {topic for participant in registered.values() for topic in participant.topics}
-            pending = [f"{count.events} on {topic}" for topic, count in census.published.items() if topic in topics]
-            pending += [f"{count.events} for {to}" for to, count in census.waiting.items() if to in registered]
+            pending = [
+                f"{count.events} on the topic {topic}" for topic, count in census.published.items() if topic in topics
+            ]
+            pending += [
+                f"{count.events} for the subscriber {to}" for to, count in census.waiting.items() if to in registered
+            ]
             if pending:
                 self._servers[name].poll_for_events()
                 found.append(f"{name} has undelivered events: {', '.join(pending)}")

@@ -198,7 +198,7 @@ def _refuse_constant(name: str) -> None:
 
 def _as_sent(value: object) -> msgspec.Raw:
     if type(value) is not ExactFloat:
-        raise TypeError(f"{type(value).__name__} is not JSON")
+        raise TypeError(f"{type(value).__name__} is not JSON serializable")
     if not -inf < value < inf:
         # Most readers would read it as Infinity, which JSON cannot express.
         raise Malformed(f"the number {value!s:.60} is too large for a float")
@@ -373,7 +373,7 @@ def _plain_of_odd(value: Any, convert: Callable[[Any], Any]) -> Any:
             return int(value)
         case float():
             if not -inf < value < inf:
-                raise Malformed(f"{value} is not JSON")
+                raise Malformed(f"{value} is not JSON serializable")
             return float(value)
         case list() | tuple():
             return [_plain(each, convert) for each in value]
@@ -398,8 +398,8 @@ def _refuse(value: object) -> NoReturn:
         # `tolist` would turn a time with nanoseconds into an integer.
         is_time = getattr(getattr(value, "dtype", None), "kind", None) in ("M", "m")
         remedy = ".astype(str).tolist()" if is_time else ".tolist()"
-        raise TypeError(f"numpy.{kind.__name__} is not JSON (convert it with {remedy})")
-    raise TypeError(f"{kind.__name__} is not JSON")
+        raise TypeError(f"numpy.{kind.__name__} is not JSON serializable (convert it with {remedy})")
+    raise TypeError(f"{kind.__name__} is not JSON serializable")
 
 
 class Encodable:

@@ -76,8 +76,8 @@ class Guard:
             return
         scheme, _, shown = request.headers.get("Authorization", "").partition(" ")
         if scheme.lower() != "bearer" or not shown:
-            or_else = "" if self._settings.client_ca is None else ", or a node's certificate; a client's is not enough"
-            raise Problem(401, "unauthenticated", f"send a bearer token{or_else}")
+            or_else = "" if self._settings.client_ca is None else " or a node's certificate (not a client's)"
+            raise Problem(401, "unauthenticated", f"this participant requires a bearer token{or_else}")
         tokens = (wanted, *self._settings.older_caller_tokens)
         # Compare with every token, so that the timing does not reveal which one was close.
         matches = [hmac.compare_digest(shown.encode(errors="replace"), each.encode()) for each in tokens]

@@ -354,7 +354,9 @@ class Intake:
                 outcome.cause = error.cause
             self._lost()
         except Exception as error:  # noqa: BLE001  # whatever a manager raises, all are answered
-            _log.exception("the outcome of a batch of %d is unknown: its resource manager failed", len(batch))
+            _log.exception(
+                "a batch of requests has an unknown outcome (batch size: %d): the resource manager failed", len(batch)
+            )
             for outcome in batch:
                 outcome.exception_class = summarize(error).text(with_message=False)
             self._lost()
@@ -387,7 +389,7 @@ class Intake:
             self._unsaid += 1
             return
         more = f"; {self._unsaid} more batches failed since this was last logged" if self._unsaid else ""
-        _log.error("the outcome of a batch of %d is unknown: %s%s", messages, error, more)
+        _log.error("a batch of requests has an unknown outcome (batch size: %d): %s%s", messages, error, more)
         self._say_again_at, self._unsaid = now + _SAY_AGAIN_S, 0
 
     def _release(self, outcome: Outcome) -> None:

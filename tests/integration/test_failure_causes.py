@@ -143,7 +143,7 @@ async def test_an_exception_in_an_adapters_commit_is_named_without_its_message(n
         async with Client([node.url]) as client:
             txn = await client.submit([Branch("cards", {})], timeout_s=60)
             detail = "the participant raised KeyError, so the outcome is unknown; its log has the traceback"
-            shown = await waits_with(node, txn.gid, f"commit was answered with status 503: {detail!r}")
+            shown = await waits_with(node, txn.gid, f"the commit call returned status 503: {detail!r}")
             assert SECRET not in str(shown)
             repaired.set()
             assert (await client.get(txn.gid, wait="ended")).state == "committed"

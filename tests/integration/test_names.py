@@ -77,7 +77,7 @@ async def test_branches_with_any_name_are_committed_after_all_processes_were_kil
         MARIADB: ("mariadb", "--dsn", mariadb.dsn(mariadb_database), "--operations", f"{operations}mariadb"),
     }
     async with Named(tmp_path, options) as world:
-        world.expected_lines += [r"a batch of \d+ is unknown", r"cannot be listed"]
+        world.expected_lines += ["a batch of requests has an unknown outcome", r"cannot be listed"]
         holds = [proxy.hold(is_decision) for proxy in world.proxies.values()]
         branches = [move(FILE, -3), move(POSTGRES, 1, branch="teaPot.v2"), move(MARIADB, 2, branch=LONGEST)]
         told = await world.ask("three", branches)

@@ -148,7 +148,9 @@ def test_unique_labels_become_keys():
 
 def test_a_numpy_integer_is_a_key_but_not_data():
     assert published("paid", np.int64(7), {}, 0).key == "7"
-    with pytest.raises(TypeError, match=r"numpy.int64 is not JSON \(convert it with .tolist\(\)\), at cents"):
+    with pytest.raises(
+        TypeError, match=r"numpy.int64 is not JSON serializable \(convert it with .tolist\(\)\), at cents"
+    ):
         published("paid", 7, {"cents": np.int64(7)}, 0)
 
 

@@ -99,7 +99,7 @@ def test_settle_names_the_exception_of_a_failing_handler(client):
         if "ValueError" in str(raised.value):
             break
     assert "waiting for the step to.pong at pong (ValueError: out of bounds)" in str(raised.value)
-    assert "ping has undelivered events: 1 for pong" in str(raised.value)
+    assert "ping has undelivered events: 1 for the subscriber pong" in str(raised.value)
 
 
 def test_settle_needs_to_know_which_cluster():

@@ -113,7 +113,7 @@ class ParticipantRequests:
         if status != 200:
             said = _json_or_none(content_type, raw) if len(raw) < BYTES_AT_ONCE else None
             nobody = "no participant is at this URL, or it does not accept batches"
-            raise Garbled(f"a batch was answered with {failure(status, said, nobody)}")
+            raise Garbled(f"POST /batch returned {failure(status, said, nobody)}")
         try:
             if len(raw) > BYTES_AT_ONCE:
                 return await self._read_apart(batch, content_type, raw)
@@ -190,7 +190,7 @@ class ParticipantRequests:
             answer = answer_from_wire(message, status, body)
         except Malformed as error:
             cause = cause_in(body) if status == 503 else None
-            return f"{call_of(message)} was answered with {error}" if cause is None else cause.text
+            return f"the {call_of(message)} call returned {error}" if cause is None else cause.text
         self.exceptions.heard(message, answer, body)
         result = result_of(answer)
         # The log must be able to store the result, and clients to read it.

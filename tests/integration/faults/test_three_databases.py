@@ -30,7 +30,10 @@ class ThreeDatabases(World):
         super().__init__(folder, seed=50, timeout_s=20.0)
         self.patience_s = 3 * PATIENCE_S
         self.numbers = itertools.count(1)
-        self.expected_lines += [r"a batch of \d+ is unknown", r"cannot be listed"]  # while a database is down
+        self.expected_lines += [
+            "a batch of requests has an unknown outcome",
+            r"cannot be listed",
+        ]  # while a database is down
         for kind, where, operations in (
             ("postgres", ("--dsn", postgres_dsn), "on_postgres"),
             ("mysql", ("--dsn", mysql_dsn), "on_mariadb"),

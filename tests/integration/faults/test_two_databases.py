@@ -92,7 +92,7 @@ async def test_no_cent_is_lost_between_two_databases(
     dsns = {"postgres": dsn, "mariadb": mariadb.dsn(mariadb_database)}
     async with TwoDatabases(tmp_path, dsns, seed=31) as world:
         # What participants say of a database that is away.
-        world.expected_lines += [r"a batch of \d+ is unknown", r"cannot be listed"]
+        world.expected_lines += ["a batch of requests has an unknown outcome", r"cannot be listed"]
 
         async def kill_leader() -> None:
             node = await world.cluster.kill_leader()

@@ -98,7 +98,7 @@ async def test_no_order_is_lost_or_torn_when_leader_and_participants_are_killed(
 async def test_a_participant_killed_while_its_prepare_waits_leaves_nothing(tmp_path, mariadb, shop_dsns):
     async with MariaDbShop(tmp_path, mariadb, shop_dsns, seed=23) as world:
         # Nothing can be prepared during a backup, nor a tombstone stored.
-        world.expected_lines += [r"a batch of \d+ is unknown"]
+        world.expected_lines += ["a batch of requests has an unknown outcome"]
         async with world.load(clients=2):
             await world.told(10)
         backup = await connect(mariadb, "mysql")
@@ -128,7 +128,7 @@ async def test_a_participant_killed_while_its_prepare_waits_leaves_nothing(tmp_p
 async def test_no_order_is_lost_or_torn_when_the_server_is_killed(tmp_path, mariadb, shop_dsns):
     async with MariaDbShop(tmp_path, mariadb, shop_dsns, seed=22) as world:
         # What participants say of a database that is away.
-        world.expected_lines += [r"a batch of \d+ is unknown", r"cannot be listed"]
+        world.expected_lines += ["a batch of requests has an unknown outcome", r"cannot be listed"]
         async with world.load(clients=4):
             await world.told(20)
             await mariadb.kill()

@@ -111,7 +111,7 @@ async def test_an_audit_detects_tampering(till, shop_dsns, service, tampering, c
 async def test_no_order_is_lost_or_torn_when_the_server_is_killed(tmp_path, postgres, shop_dsns):
     async with ServerShop(tmp_path, shop_dsns, seed=12) as world:
         # What participants say of a database that is away.
-        world.expected_lines += [r"a batch of \d+ is unknown", r"cannot be listed"]
+        world.expected_lines += ["a batch of requests has an unknown outcome", r"cannot be listed"]
         async with world.load(clients=4):
             await world.told(30)
             await postgres.kill()

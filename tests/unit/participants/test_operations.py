@@ -91,12 +91,21 @@ def test_a_result_is_bounded_as_utf_8_and_kept_in_ascii() -> None:
 @pytest.mark.parametrize(
     ("value", "reason"),
     [
-        (object(), "result_not_json: object is not JSON; return plain data, such as a dict of the fields you need"),
+        (
+            object(),
+            (
+                "result_not_json: object is not JSON serializable; "
+                "return plain data, such as a dict of the fields you need"
+            ),
+        ),
         (Started, "result_not_json: the function returned the class Started; write Started(), with parentheses"),
-        ([float("nan")], "result_not_json: nan is not JSON, at [0]"),
+        ([float("nan")], "result_not_json: nan is not JSON serializable, at [0]"),
         (
             [{"a": {object}}],
-            "result_not_json: type is not JSON, at [0].a; return plain data, such as a dict of the fields you need",
+            (
+                "result_not_json: type is not JSON serializable, at [0].a; "
+                "return plain data, such as a dict of the fields you need"
+            ),
         ),
     ],
 )
@@ -300,3 +309,8 @@ def test_the_run_methods_of_a_subclass_are_called():
 @pytest.mark.parametrize(("given", "sent"), [(None, False), (1, True)])
 def test_a_refusal_is_retryable_if_the_value_is_true_in_python(given, sent):
     assert Refuse("busy", retryable=given).retryable is sent
+
+
+def test_the_refusal_of_an_event_says_that_its_handler_is_missing():
+    with pytest.raises(Refuse, match=r"^unknown_operation: placed; .* has no handler for its topic$"):
+        Operations().run(None, b'{"op": "placed", "key": "7", "data": {}}')

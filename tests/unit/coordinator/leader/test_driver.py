@@ -320,7 +320,7 @@ async def test_a_committed_answer_to_a_prepare_is_no_vote(node: RunningNode, scr
     txn = await node.show(gid)
     assert (txn["state"], txn["reason"]) == (
         "aborted",
-        "timeout: no vote from eager (prepare was answered with no vote)",
+        "timeout: no vote from eager (the prepare call returned no vote)",
     )
 
 

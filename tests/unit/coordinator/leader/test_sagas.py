@@ -314,7 +314,7 @@ async def test_an_operator_resolves_a_pivot_whose_participant_is_gone(shop: Shop
     assert (txn.decision, txn.closing) == (None, "it hangs")
     await eventually(lambda: all(each.trouble for each in shop.led.driver.waiting_for(shop.txn(gid))))
     (waiting,) = shop.led.driver.waiting_for(shop.txn(gid))
-    assert (waiting.awaited, waiting.branch, waiting.trouble) == ("step", "p", "halt was answered with status 500")
+    assert (waiting.awaited, waiting.branch, waiting.trouble) == ("step", "p", "the halt call returned status 500")
     await shop.led.requests.resolve(gid, "p", ABORT, "it never left")
     txn = await shop.ended(gid)
     assert (txn.decision, txn.heuristic) == (ABORT, "resolved")

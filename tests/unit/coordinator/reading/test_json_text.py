@@ -363,7 +363,7 @@ def test_unconvertible_types_are_refused(value):
     ("lines", "where"), [({"a": [1, object()]}, "lines.a[1]"), ([Line("tea", object())], "lines[0].price")]
 )
 def test_an_encoding_error_names_the_path(lines, where):
-    with pytest.raises(TypeError, match=re.escape(f"object is not JSON, at {where}")):
+    with pytest.raises(TypeError, match=re.escape(f"object is not JSON serializable, at {where}")):
         json_of({"sku": "tea", "lines": lines})
 
 

@@ -574,7 +574,7 @@ async def test_errors_of_an_unavailable_manager_are_logged_once_and_then_counted
                 assert (await caller.post("/prepare", GOOD))[0] == 503
                 batches += 1
     *first, last = (record.getMessage() for record in caplog.records if record.levelno == logging.ERROR)
-    assert set(first) == {"the outcome of a batch of 1 is unknown: the disk is full"}
+    assert set(first) == {"a batch of requests has an unknown outcome (batch size: 1): the disk is full"}
     assert last == f"{first[0]}; {batches - len(first) - 1} more batches failed since this was last logged"
 
 

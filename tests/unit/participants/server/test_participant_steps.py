@@ -319,7 +319,10 @@ async def test_an_unencodable_result_does_not_hide_an_effect(tmp_path, caplog):
         assert (await caller.send(do(cents=5))).reason.startswith("result_not_json")
         assert till.sales == {}, "it is undone before it is refused"
         with caplog.at_level(logging.ERROR):
-            fault = "result_not_json: object is not JSON; return plain data, such as a dict of the fields you need"
+            fault = (
+                "result_not_json: object is not JSON serializable; "
+                "return plain data, such as a dict of the fields you need"
+            )
             lost = Done(gid="shop-1-2", branch="b", fault=fault)
             for _ in range(2):
                 assert await caller.send(do(2, cents=5, kind="pivot")) == lost

@@ -893,7 +893,10 @@ async def test_a_writer_that_does_not_let_go_makes_the_batch_unknown(tmp_path):
         ({"op": "fail", "how": "exit"}, "operation_failed"),
         (
             {"op": "fail", "how": "unserializable"},
-            "result_not_json: object is not JSON; return plain data, such as a dict of the fields you need",
+            (
+                "result_not_json: object is not JSON serializable; "
+                "return plain data, such as a dict of the fields you need"
+            ),
         ),
         ({"op": "fail", "how": "large"}, "result_too_large"),
         ({"op": "nothing"}, "unknown_operation: nothing"),

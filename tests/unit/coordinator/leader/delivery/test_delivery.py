@@ -802,7 +802,7 @@ async def test_the_reason_why_batches_are_rejected_is_reported(sender: Sender, s
     scripted.rule = saying({"code": "forbidden", "detail": "the token does not match the configured token"}, status=403)
     sender.send(scripted, prepare(1), batch=True)
     await eventually(lambda: sender.delivery.channels.status()["stock"].trouble)
-    said = "a batch was answered with status 403: 'the token does not match the configured token'"
+    said = "POST /batch returned status 403: 'the token does not match the configured token'"
     assert sender.delivery.channels.status()["stock"].trouble == said
 
 
@@ -839,7 +839,7 @@ async def test_a_message_that_spoils_its_batch_says_why_and_does_not_count_for_e
     await eventually(lambda: channel.failures)
     sender.send(scripted, commit(1), batch=True)
     await eventually(sender.answered(commit(1)))
-    assert sender.delivery.channels.trouble_of("stock", "test-1-0", "b") == "a batch was answered with status 500: 'no'"
+    assert sender.delivery.channels.trouble_of("stock", "test-1-0", "b") == "POST /batch returned status 500: 'no'"
     await eventually(lambda: not channel.counted)
     assert sender.delivery.owed("stock") == 1
     scripted.rule = honest
