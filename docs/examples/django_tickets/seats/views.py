@@ -57,5 +57,5 @@ def buy_for_group(order, show, account, count):
     saga.step(book.call(order=order, show=show, count=count))
     saga.step(ask.call(question=f"A discount on {count} seats?"), name="approval", timeout_s=2 * DAY_S)
     saga.pivot(charge.call(order=order, account=account, cents=count * GROUP_PRICE_CENTS))
-    txn = client.submit(saga, key=f"order-{order}", wait="none")
+    txn = client.submit(saga, key=f"order-{order}", timeout_s=3 * DAY_S, wait="none")
     return JsonResponse({"gid": txn.gid}, status=202)
