@@ -72,7 +72,7 @@ class Sandbox(ABC):
                 await self.operations.followed(after, branch, payload, result, within_s=within_s)
             if (failure := getattr(branch, "failure", None)) is not None:
                 raise failure
-            await self._script(self._last)
+            await self._finish(branch)
             return done.result if isinstance(done, Done) else None
         except Exception as error:  # it is raised again
             # A statement's own error is more informative than the exception that the operation turned it into.
@@ -89,3 +89,7 @@ class Sandbox(ABC):
             raise refusal from error
         finally:
             branch.end()
+
+    async def _finish(self, _branch: Any, /) -> None:
+        """Runs the final statements for a function that has succeeded."""
+        await self._script(self._last)

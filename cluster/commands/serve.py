@@ -234,7 +234,9 @@ def _check(arguments: argparse.Namespace) -> None:
     if arguments.kind == "sqlite" and not (arguments.operations and arguments.database):
         raise Usage("sqlite needs --operations MODULE:NAME and --database FILE")
     if arguments.kind in _SERVED and not arguments.operations:
-        raise Usage(f"{arguments.kind} needs --operations MODULE:NAME and its DSN")
+        raise Usage(
+            f"{arguments.kind} needs --operations MODULE:NAME; if there are no operations, name an empty Operations()"
+        )
 
 
 async def _reloading(arguments: argparse.Namespace) -> int:

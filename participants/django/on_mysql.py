@@ -148,6 +148,8 @@ async def _savepoint(branch: MariaDbBranch, command: str, name: str) -> None:
         branch.failure = branch.failure or error  # after a deadlock, the savepoint is gone with the transaction
         raise
     branch.failure = None
+    if branch.rollbacks is not None:
+        branch.rollbacks.note(f"{command} {name}")
 
 
 async def _configure(branch: MariaDbBranch, sql: str, parameters: Any = ()) -> None:

@@ -27,6 +27,8 @@ servers; where this package says MariaDB, it also means MySQL, except for what `
     sync_application    the same for mysqlclient, PyMySQL, and Django and SQLAlchemy on top of them
     enlisting           the statements and checks that both kinds of application run
     connection_guard    keeps an application from ending its branch, or from reconnecting in it
+    locking_reads       warns where an application's locks protect less than they would in a local transaction
+    ignored_rollbacks   detects a ROLLBACK whose rejection a stored procedure has swallowed
     deadline            the timeouts with which the server enforces an application's deadline
     visible_cursors     detects a missing `await` on an application's cursor
     sandbox             a transaction that is never committed, for tests

@@ -12,7 +12,9 @@ from ..events.event import Publishes
 from ..manager import BranchId
 from ..operations import Refuse
 from .flavor import Flavor
+from .ignored_rollbacks import IGNORED_ROLLBACK, RollbackCounter
 from .insert_ids import InsertIds
+from .locking_reads import FOR_UPDATE, shared_lock_in
 from .sync_branch import SyncMariaDbBranch
 
 if TYPE_CHECKING:
@@ -34,10 +36,7 @@ _BEFORE: Final = re.compile(r"(?:\s|\(|/\*(?!!|M!).*?\*/|--\s[^\n]*\n|#[^\n]*\n)
 _DESCRIBE: Final = re.compile(r"DESCRIBE `[^`]+`(?:\.`[^`]+`)?")
 """How SQLAlchemy checks that a table exists. Other forms of DESCRIBE can run a statement."""
 _WORD: Final = re.compile(r"[A-Za-z]+")
-_LOCKING: Final = re.compile(r"\bFOR\s+UPDATE\b", re.IGNORECASE)
 _RETURNING: Final = re.compile(r"\bRETURNING\b", re.IGNORECASE)
-_SHARED: Final = re.compile(r"\b(?:LOCK\s+IN\s+SHARE\s+MODE|FOR\s+SHARE)\b", re.IGNORECASE)
-_QUOTED: Final = re.compile(r"'(?:[^'\\]|\\.|'')*'|\"(?:[^\"\\]|\\.|\"\")*\"|`[^`]*`", re.DOTALL)
 
 
 class Runs(Protocol):
@@ -59,10 +58,24 @@ class MariaDbBranch(Publishes):
     continue after most errors and prepare only a part of the work.
     """
 
-    __slots__ = ("_ids", "_runs", "branch", "calls", "failure", "flavor", "gid", "leaves", "only_reads", "writes")
+    __slots__ = (
+        "_ids",
+        "_runs",
+        "branch",
+        "calls",
+        "failure",
+        "flavor",
+        "gid",
+        "leaves",
+        "only_reads",
+        "rollbacks",
+        "writes",
+    )
 
-    def __init__(self, gid: str, branch: str, runs: Runs) -> None:
+    def __init__(self, gid: str, branch: str, runs: Runs, rollbacks: RollbackCounter | None = None) -> None:
         super().__init__()
+        self.rollbacks = rollbacks
+        """Only in an XA transaction, where the server rejects ROLLBACK."""
         self.gid, self.branch = gid, branch
         self.flavor = runs.flavor
         """The kind of server that the branch runs on."""
@@ -126,16 +139,18 @@ class MariaDbBranch(Publishes):
         try:
             require_sql_text(sql)
             word = _first_word(sql)
-            if _SHARED.search(sql) and (shared := _SHARED.search(_QUOTED.sub(" ", sql))):
-                clause = " ".join(shared[0].upper().split())
+            if clause := shared_lock_in(sql):
                 raise Refuse(
                     f"not_allowed: {clause} is released when the branch votes; use FOR UPDATE to keep the row locked"
                 )
             self.calls = self.calls or word == "CALL"
             self.leaves = self.leaves or self.calls or "@" in sql or "GET_LOCK" in sql.upper()
-            if word != "SELECT" or _LOCKING.search(sql):
+            if word != "SELECT" or FOR_UPDATE.search(sql):
                 self.only_reads = False
             self.writes += word in _WRITING_WORDS
+            if word == "CALL" and self.rollbacks is not None:
+                await self.rollbacks.start()
+                self.rollbacks.note(sql)
             changed, last_id, rows = await self._runs.run(sql, parameters)
             # WITH can introduce a query or a write. A write has no result set, unless it asks for one.
             self.writes += word == "WITH" and (rows is None or _RETURNING.search(sql) is not None)
@@ -170,6 +185,11 @@ class MariaDbBranch(Publishes):
     def synchronous(self, bridge: "Bridge") -> SyncMariaDbBranch:
         """Returns the branch for a plain function."""
         return SyncMariaDbBranch(self, BranchId(self.gid, self.branch), bridge)
+
+    async def require_no_rollback(self) -> None:
+        """Raises `Refuse` if a stored procedure has tried to roll back. Call this after the operation has returned."""
+        if self.rollbacks is not None and await self.rollbacks.has_ignored_rollback():
+            raise Refuse(f"not_allowed: {IGNORED_ROLLBACK}")
 
     def end(self) -> None:
         """Marks the operation as finished, so that further statements are rejected."""

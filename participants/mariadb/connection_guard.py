@@ -13,18 +13,30 @@ _SERVER_GONE: Final = 2006
 
 
 class ConnectionGuard:
-    """Guards `connection` until `remove` is called. error: the driver's `OperationalError`."""
+    """Guards `connection` until `remove` is called.
 
-    def __init__(self, connection: Any, error: Callable[[int, str], Exception]) -> None:
+    error: the driver's `OperationalError`. on_statement: receives each statement before the driver sends it.
+    """
+
+    def __init__(
+        self, connection: Any, error: Callable[[int, str], Exception], on_statement: Callable[[str], None]
+    ) -> None:
         self._connection, self._error = connection, error
         self.is_rollback_requested = False
         """The application has called `rollback()`. Its work must not commit, even if it has caught the error."""
         # mysqlclient, which has no `connect`, does not reconnect by default and has deprecated the argument.
         ping = partial(connection.ping, reconnect=False) if hasattr(connection, "connect") else connection.ping
+        send = connection.query
+
+        def query(sql: Any, *arguments: Any, **options: Any) -> Any:
+            on_statement(sql if isinstance(sql, str) else str(sql, "latin-1"))
+            return send(sql, *arguments, **options)
+
         replacements: dict[str, Callable[..., Any]] = {
             "begin": lambda: self._refuse("begin"),
             "commit": lambda: self._refuse("commit"),
             "rollback": self._rollback,
+            "query": query,
             "connect": self._connect,
             "ping": lambda reconnect=False: ping(),  # noqa: ARG005
         }

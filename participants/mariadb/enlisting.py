@@ -20,6 +20,8 @@ from outlast.coordinator.protocol.messages import Gid
 from . import deadline
 from .connection_guard import ConnectionGuard
 from .flavor import NOT_DETACHING, SERVER, flavor_of, require_supported
+from .ignored_rollbacks import IGNORED_ROLLBACK, RollbackCounter
+from .locking_reads import LockingReadWatch
 from .names import marker_insert, text, xid_of
 from .restarts import Older
 
@@ -109,6 +111,7 @@ class XaBranch:
         self._chosen_level = None if isolation is None else _LEVELS.get(isolation, "SERIALIZABLE")
         self._replaced: dict[str, float] = {}
         """The session's own values of the timeouts that `end_within` has lowered."""
+        self._rollbacks = RollbackCounter(self._rows)
         self.is_prepared = False
 
     @property
@@ -142,8 +145,10 @@ class XaBranch:
         if (database, server) not in _settled:
             await self._require_decided(database)
             _settled.add((database, server))
+        await self._rollbacks.start()
         await self._start()
-        self._guard = ConnectionGuard(self._link.connection, self._link.errors.OperationalError)
+        self._reads = LockingReadWatch(flavor, keeps_snapshot=self._level == "REPEATABLE-READ")
+        self._guard = ConnectionGuard(self._link.connection, self._link.errors.OperationalError, self._note)
 
     async def end_within(self, within_s: float) -> None:
         """Makes the server end a branch that stalls for longer."""
@@ -153,6 +158,7 @@ class XaBranch:
 
     async def prepare(self) -> None:
         """Inserts the marker and prepares the branch."""
+        self._reads.stop()
         await self._require_intact()
         try:
             await self._insert_marker()
@@ -166,6 +172,8 @@ class XaBranch:
                     "INSERT on outlast_branches, and SELECT on outlast_horizons",
                 ) from error
             raise
+        if await self._rollbacks.has_ignored_rollback():
+            raise self._link.errors.ProgrammingError(_CANNOT_COMMIT, IGNORED_ROLLBACK)
         if await self._has_irreversible_changes():
             self._link.found_irreversible(
                 f"branch {self._branch} of {self._gid} has changed a table that cannot be rolled back, such as a "
@@ -185,6 +193,10 @@ class XaBranch:
             await self._roll_back()
         if self._replaced:
             await self._rows(deadline.set_statement(self._replaced))
+
+    def _note(self, sql: str) -> None:
+        self._reads.note(sql)
+        self._rollbacks.note(sql)
 
     async def _start(self) -> None:
         try:
@@ -229,7 +241,8 @@ class XaBranch:
             if _code_of(error) not in _MAY_NOT_LIST:
                 raise
             raise ValueError(
-                "the application's user must be able to list prepared branches: GRANT XA_RECOVER_ADMIN ON *.* to it"
+                "the application's database user must be able to list prepared branches: run "
+                "GRANT XA_RECOVER_ADMIN ON *.* TO <user>"
             ) from error
 
     async def _require_intact(self) -> None:

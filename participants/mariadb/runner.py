@@ -208,6 +208,7 @@ class Runner:
                 raise operation_failed(branch.failure, key)
             if session.closed:
                 raise Refuse("connection_lost", retryable=True)
+            await branch.require_no_rollback()
             if branch.events:
                 # Events are inserted last, while the branch holds its locks, so that they are numbered in commit order.
                 for insert in publications(self._dialect, branch.events):

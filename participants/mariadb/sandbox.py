@@ -22,6 +22,7 @@ from .checks import unfit_tables
 from .dial import connect
 from .dsn import Address
 from .errors import LOST, refusal
+from .ignored_rollbacks import RollbackCounter
 from .work import Xa
 
 _PATIENT: Final = replace(LIMITS, statement_within_s=3600.0, work_within_s=3601.0, prune_every_s=3601.0)
@@ -60,7 +61,11 @@ class MariaDbSandbox(Sandbox):
         await self._transaction.begin(session)
 
     def _branch(self, key: BranchId) -> MariaDbBranch:
-        return MariaDbBranch(*key, self._session)
+        return MariaDbBranch(*key, self._session, RollbackCounter(self._session.last_rows))
+
+    async def _finish(self, branch: MariaDbBranch) -> None:
+        await branch.require_no_rollback()
+        await super()._finish(branch)
 
     async def rows(self, sql: str, parameters: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
         """Runs a query in the transaction and returns its rows. Parameter placeholders are %s."""

@@ -41,6 +41,7 @@ from .errors import (
     said,
     unavailable,
 )
+from .ignored_rollbacks import RollbackCounter
 from .names import Xid, text, xid_of
 from .runner import Runner, operation_failed
 from .session import Session
@@ -73,7 +74,7 @@ class Work:
         xid, most = session.holds, self._settings.result_limit_bytes
         assert xid is not None, "the transaction has begun"
         runs = _Counted(session)
-        branch = MariaDbBranch(key.gid, key.branch, runs)
+        branch = MariaDbBranch(key.gid, key.branch, runs, RollbackCounter(session.last_rows))
 
         async def operation() -> tuple[bytes | None, bool]:
             result = await self._operations.result(branch, payload, within_s=within_s, most=most)

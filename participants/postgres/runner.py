@@ -245,7 +245,7 @@ class Runner:
                 raise Refuse("connection_lost", retryable=True) from error
         connection.terminate()
         _log.error(
-            "ALARM: the operation of %s ended the transaction that it was given; its earlier changes may be "
+            "ALARM: the operation of %s ended the transaction in its database; its earlier changes may be "
             "committed, whatever the decision: remove COMMIT, ROLLBACK and PREPARE TRANSACTION from the operation",
             about,
         )

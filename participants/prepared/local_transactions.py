@@ -10,7 +10,7 @@ from ..operations import Refuse
 from .connection import Connection, Connections, Dialect
 from .connection_queue import Rank
 
-ENDED_BY_OPERATION: Final = "transaction_ended: the operation ended the transaction that it was given"
+ENDED_BY_OPERATION: Final = "transaction_ended: the operation ended the transaction in its database"
 
 _T = TypeVar("_T")
 

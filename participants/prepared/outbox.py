@@ -116,7 +116,7 @@ class SqlOutbox:
             f" GROUP BY topic UNION ALL SELECT 1, listener, count(*), {since.format('min(at)')} FROM {self._delivery}"
             " GROUP BY listener"
         )
-        async with self._connections.borrow("cannot count events", Rank.LISTING) as connection:
+        async with self._connections.borrow("cannot read the outbox", Rank.LISTING) as connection:
             rows = await connection.rows(self._dialect.in_utc(statement))
         counts = [
             {str(name): Count(int(n), float(at)) for kind, name, n, at in rows if kind == table} for table in (0, 1)

@@ -137,7 +137,7 @@ class ReservationDatabase:
                 broken_off = await connection.rows(ending, (gid.cluster, gid.number, branch, ENDING))
         if broken_off:
             raise Refuse(
-                "transaction_ended: the confirm or cancel ended the transaction that it was given, so its effects "
+                "transaction_ended: the confirm or cancel ended the transaction in its database, so its effects "
                 f"are unknown: {_BY_HAND}"
             )
         return False

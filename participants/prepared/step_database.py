@@ -37,7 +37,7 @@ _COLUMNS: Final = ("state", "kind", "after", "deciding", "payload", "result", "r
 """The columns of a row, besides its key and its timestamps."""
 
 _ENDED_BY_UNDO: Final = (
-    "transaction_ended: the compensation ended the transaction that it was given, so its effects are unknown: "
+    "transaction_ended: the compensation ended the transaction in its database, so its effects are unknown: "
     "compare the data, and resolve this branch manually"
 )
 

@@ -274,6 +274,13 @@ def test_an_operation_that_ends_its_transaction_changes_nothing(kind: Kind, ends
     assert kind.read() == before
 
 
+@pytest.mark.parametrize("kind", ["mariadb"], indirect=True)
+def test_a_rollback_that_a_procedure_hides_is_refused(kind: Kind) -> None:
+    kind.run("CREATE PROCEDURE hide() BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END; ROLLBACK; END")
+    with pytest.raises(Refuse, match="tried to run ROLLBACK"):
+        rehearse(kind.source, kind.operations((*DO, "CALL hide()"), UNDO), PAY)
+
+
 @pytest.mark.parametrize("kind", ["postgres"], indirect=True)
 def test_an_operation_that_begins_another_transaction_changes_nothing(kind: Kind) -> None:
     before = kind.read()

@@ -71,3 +71,15 @@ def new_server(kind="mariadb", **settings) -> MariaDbServer:
 def only_on(kind):
     """Marks a test that uses the fixture `each_server`, but applies to only one kind of server."""
     return pytest.mark.parametrize("each_server", [kind], indirect=True)
+
+
+WITHDRAW = """
+CREATE PROCEDURE withdraw(amount int) BEGIN
+  DECLARE failed bool DEFAULT false;
+  DECLARE CONTINUE HANDLER FOR SQLEXCEPTION SET failed = true;
+  UPDATE account SET balance = balance - amount WHERE name = 'ann';
+  IF amount > 50 THEN SIGNAL SQLSTATE '45000'; END IF;
+  IF failed THEN ROLLBACK; END IF;
+END
+"""
+"""Rolls back for an amount above 50. Its handler also swallows the error with which XA rejects that ROLLBACK."""

@@ -233,9 +233,11 @@ def _knows_no_steps(queued: QueuedMessage, status: int, body: object) -> Refused
     code = body.get("code") if isinstance(body, dict) else None
     if status not in NO_SUCH_CALL and (status, code) != (400, "malformed"):
         return None
-    reason = f"no_steps: the participant returned status {status} for a step, so it does not support sagas, or its URL is wrong"
+    reason = (
+        f"no_steps: the participant returned {status} for a step, so it does not support sagas, or its URL is wrong"
+    )
     if isinstance(body, dict) and body.get("state") == "refused":
-        reason = f"no_steps: the participant returned status {status} for a step, but a refusal must have status 200"
+        reason = f"no_steps: the participant returned {status} for a step, but a refusal must have status 200"
     return Refused(gid=message.gid, branch=message.branch, reason=reason)
 
 

@@ -14,7 +14,7 @@ from outlast.participants.mariadb import enlisting
 from outlast.participants.mariadb.names import xid_of
 from tests import ROOT
 from tests.support.application_contract import ApplicationContract, Bank, client, gate, served
-from tests.support.mariadb import connect
+from tests.support.mariadb import WITHDRAW, connect
 from tests.support.mariadb_bank import MariaDbBank, bank, mariadb
 
 __all__ = ["bank", "client", "gate", "mariadb", "served"]  # fixtures
@@ -33,6 +33,16 @@ class TestMariaDb(ApplicationContract):
                 async with client.transaction() as tx, tx.enlist("bank", pool) as connection:
                     await bank.take(connection, "ann", 10)
                     await connection.commit()
+            assert (await client.get(tx.gid, wait="ended")).aborted
+        assert await bank.balance("ann") == 100
+        await bank.over()
+
+    async def test_a_procedure_that_rolls_back_aborts(self, bank: MariaDbBank, client: Client) -> None:
+        await bank.other.run(WITHDRAW)
+        async with bank.pool() as pool:
+            with pytest.raises(TransactionAborted, match="tried to run ROLLBACK"):
+                async with client.transaction() as tx, tx.enlist("bank", pool) as connection:
+                    await connection.cursor().execute("CALL withdraw(60)")
             assert (await client.get(tx.gid, wait="ended")).aborted
         assert await bank.balance("ann") == 100
         await bank.over()

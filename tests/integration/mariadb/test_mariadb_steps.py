@@ -8,11 +8,11 @@ import uuid
 
 import pytest
 
-from outlast.coordinator.protocol.messages import Done, Pending, Refused
+from outlast.coordinator.protocol.messages import Done, Pending, Prepared, Refused
 from outlast.participants.manager import Unavailable
 from outlast.participants.mariadb import MariaDbBranch
 from outlast.participants.operations import Refuse
-from tests.support.mariadb import new_server
+from tests.support.mariadb import WITHDRAW, new_server
 from tests.support.mariadb_bench import bench_of_user, breaking_bench, emptied, held, operations, stocked
 from tests.support.migration_contract import MigrationContract
 from tests.support.prepared_contract import acked
@@ -87,6 +87,18 @@ async def test_an_undo_that_ends_its_transaction_is_not_repeated_for_ever(bench,
         assert isinstance(answer, Pending)
         assert answer.reason.startswith("transaction_ended")
     assert await bench.balance("ann") == 101
+
+
+async def test_a_procedure_that_rolls_back_is_refused_in_a_saga_and_in_a_two_phase_commit(bench):
+    await bench.sql(WITHDRAW)
+    step = await do(bench, bench.gid(), op="sql", statements=["CALL withdraw(60)"])
+    assert step.reason.startswith("transaction_ended")
+    vote = await bench.prepare(bench.gid(), op="sql", statements=["CALL withdraw(60)", "CALL withdraw(1)"])
+    assert vote.reason.startswith("not_allowed: the branch tried to run ROLLBACK")
+    gid = bench.gid()
+    assert isinstance(await bench.prepare(gid, op="sql", statements=["CALL withdraw(10)"]), Prepared)
+    assert await bench.commit(gid) == acked(gid)
+    assert await bench.balance("ann") == 90
 
 
 async def test_a_procedure_that_fails_is_called_again(bench):

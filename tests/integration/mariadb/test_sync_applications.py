@@ -24,14 +24,14 @@ from sqlalchemy.orm import Session, sessionmaker
 from outlast import Operations, SyncClient, TransactionAborted
 from outlast.coordinator.client.loops import LoopBeside
 from outlast.coordinator.protocol.messages import Gid
-from outlast.participants.mariadb import MariaDbManager, enlisting
+from outlast.participants.mariadb import MariaDbManager, enlisting, locking_reads
 from outlast.participants.mariadb.names import xid_of
 from outlast.participants.sqlalchemy import other_connections
 from tests import ROOT
 from tests.differential.enlisting import cluster
 from tests.support.accounts import Account
 from tests.support.flask_project import flask_project
-from tests.support.mariadb import KINDS
+from tests.support.mariadb import KINDS, WITHDRAW
 from tests.support.mysql_drivers import DRIVERS, connect, django_database, django_settings, engine_of, module_of, rows
 
 pytest_plugins = ["tests.support.mariadb_fixtures"]
@@ -105,6 +105,8 @@ def served(request):
         grants = {"account": "ALL", "log": "ALL", "outlast_branches": "SELECT, INSERT", "outlast_horizons": "SELECT"}
         for table, privileges in grants.items():
             rows(root, f"GRANT {privileges} ON {DATABASE}.{table} TO {USER}@localhost")
+        rows(root, WITHDRAW)
+        rows(root, f"GRANT EXECUTE ON PROCEDURE {DATABASE}.withdraw TO {USER}@localhost")
         if server.kind == "mysql":
             rows(root, f"GRANT XA_RECOVER_ADMIN ON *.* TO {USER}@localhost")
         yield Bank(server, root, url, stack.enter_context(SyncClient([url])))
@@ -220,6 +222,59 @@ def test_a_swallowed_rollback_aborts(bank, source, errors):
     assert_only_the_next_transaction_commits(bank, source)
 
 
+@pytest.mark.parametrize("statement", ["CALL withdraw(60)", "ROLLBACK"])
+def test_a_rollback_statement_aborts_even_if_its_error_is_ignored(bank, source, errors, statement):
+    with pytest.raises(TransactionAborted, match="tried to run ROLLBACK"), bank.enlisted(source()) as given:
+        run(given, TAKE.format("bob"))
+        with suppress(*errors):
+            run(given, statement)
+    assert_only_the_next_transaction_commits(bank, source)
+
+
+@pytest.mark.parametrize("is_enlisted", [False, True])
+def test_a_session_can_roll_back_a_failed_procedure_and_continue(bank, engine, is_enlisted):
+    with bank.enlisted(engine) if is_enlisted else Session(engine) as session:
+        run(session, "CALL withdraw(60)")
+        session.rollback()
+        run(session, "CALL withdraw(10)")
+        session.commit()
+    assert bank.balances() == {"ann": 90, "bob": 100}
+
+
+def test_a_later_savepoint_does_not_hide_an_ignored_rollback(bank, engine):
+    with pytest.raises(TransactionAborted, match="tried to run ROLLBACK"), bank.enlisted(engine) as session:
+        run(session, "CALL withdraw(60)")
+        session.commit()
+        run(session, TAKE.format("bob"))
+        session.rollback()
+    assert bank.balances() == UNTOUCHED
+
+
+def test_a_shared_lock_gets_a_warning_on_mariadb(bank, source, caplog):
+    locking_reads._warn.cache_clear()
+    with bank.enlisted(source()) as given:
+        run(given, "SELECT 'LOCK IN SHARE MODE' FROM account FOR UPDATE")
+        assert "shared lock" not in caplog.text
+        run(given, "SELECT * FROM account LOCK IN SHARE MODE")
+    assert ("releases shared locks" in caplog.text) == (bank.server.kind == "mariadb")
+
+
+@pytest.mark.parametrize(
+    ("isolation", "first_lock", "balance"), [(None, "", 100), (None, "FOR UPDATE", 90), ("read_committed", "", 90)]
+)
+def test_an_outdated_read_after_a_commit_and_a_lock_gets_a_warning(
+    bank, engine, caplog, isolation, first_lock, balance
+):
+    locking_reads._warn.cache_clear()
+    with bank.enlisted(engine, isolation=isolation) as session:
+        run(session, f"SELECT * FROM account WHERE name = 'ann' {first_lock}")
+        session.commit()
+        rows(bank.root, TAKE.format("bob"))
+        run(session, "SELECT * FROM account WHERE name = 'ann' FOR UPDATE")
+        assert run(session, "SELECT balance FROM account WHERE name = 'bob'") == [(balance,)]
+    assert ("may return outdated rows" in caplog.text) == (balance == 100)
+
+
 def test_a_deadlock_is_raised_as_itself(bank, source, errors):
     with pytest.raises(errors, match="Deadlock found"), bank.enlisted(source()) as given:
         deadlock(bank, given)
@@ -232,7 +287,7 @@ def test_a_swallowed_deadlock_aborts(bank, source, errors):
             deadlock(bank, given)
         if isinstance(given, Session):
             given.rollback()
-        with pytest.raises(errors):
+        with pytest.raises(errors, match="Move the retry loop outside" if isinstance(given, Session) else None):
             run(given, TAKE.format("bob"))
         if isinstance(given, Session):
             given.rollback()

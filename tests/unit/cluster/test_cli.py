@@ -143,7 +143,7 @@ def test_invalid_request_arguments_are_reported(
             ["sqlite", "--operations", "a:b", "--file", "x.db", "--dsn", "mariadb://db/a"],
             "is for postgres, mariadb and mysql",
         ),
-        (["mariadb"], "mariadb needs --operations MODULE:NAME and its DSN"),
+        (["mariadb"], "mariadb needs --operations MODULE:NAME"),
         (["mariadb", "--operations", "a:b", "--file", "x.db"], "--database is for sqlite"),
         (["mariadb", "--operations", "a:b", "--dsn", "mariadb://ann:secret@db/a"], "use --dsn-file"),
         (["mariadb", "--operations", "a:b", "--db-schema", "x", "--dsn", "mariadb://db/a"], "is for postgres"),
