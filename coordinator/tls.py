@@ -164,7 +164,8 @@ def _check_issuer(chain: Sequence[x509.Certificate], issuers: Path, what: str, p
     """Raise `ConfigError` unless a certificate in `chain` was issued by a CA in the file `issuers`."""
     if not any(_has_issued(authority, chain) for authority in read_certificates(issuers, issuers_what)):
         raise ConfigError(
-            f"{what}: {path} was not issued by the CA in {issuers} ({issuers_what}). If an intermediate CA issued it, "
+            f"{what}: {path} was not issued by the CA in {issuers} ({issuers_what}). If you have replaced the CA, "
+            "install a certificate from the new CA. If an intermediate CA issued the certificate, "
             f"append that CA's certificate to {path.name}"
         )
 

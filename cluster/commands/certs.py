@@ -320,7 +320,8 @@ def _explain_callers(folder: Path, callers: Sequence[MadeCaller], *, is_new: boo
         print(f"\nCopy {folder / CALLERS_FILE} to every node, and send each of them SIGHUP.")
         if not _has_setting(folder, "callers_file"):
             print(
-                f"The first time, add this at the top of every node.toml, and restart instead: {_CALLERS_SETTING}\n"
+                "If the nodes do not use that file yet, add this line at the top of every node.toml, and restart "
+                f"them: {_CALLERS_SETTING}\n"
                 "See `outlast help SECURITY` for the order."
             )
 

@@ -379,6 +379,8 @@ async def _trouble_with(url: str, token: str | None, ca: Path | None) -> str:
     try:
         async with Caller(token=token, ca=ca) as caller:
             answer = await caller.once("GET", f"{url}/v1/cluster", within_s=_LOOK_S)
+    except Unverified as error:
+        return f"cannot be verified ({error}; check the URL and --ca)"
     except Unreachable:
         return "is not responding"
     return f"rejects this participant ({answer.trouble})" if answer.status in (401, 403) else "is not responding"

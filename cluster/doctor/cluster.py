@@ -330,18 +330,20 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
                     "check the node's log: its network, its certificate, its `secret` or its `generation` may be wrong",
                 )
             continue
+        problem = "cannot be verified" if node.has_bad_certificate else "is not responding"
         yield finding(
             f"node {node.url}",
             Severity.WARNING,
             "node_down",
             f"the node rejects the doctor's token: {node.trouble}"
             if node.rejects_token
-            else f"the node is not responding: {node.trouble}; the cluster needs {majority} of its {size} nodes",
+            else f"the node {problem}: {node.trouble}; the cluster needs {majority} of its {size} nodes",
             _remedy_for_silence(node, is_learner=node.url in learners),
         )
     yield from _clocks(said)
     yield from _levels(said)
     yield from credentials.judge(said, facts.loaded, (each["name"] for each in facts.participants or ()))
+    yield from credentials.judge_issuers(facts.loaded, facts.expiries)
     yield from judge_capacity(said, facts.leader, facts.now)
     if any(says.get("reconciling") for says in said):
         yield finding(
@@ -448,7 +450,8 @@ def _levels(said: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
                 Severity.WARNING,
                 "node_behind",
                 f"the node supports log level {understands}, but the cluster runs at level {level}",
-                "install the version that the other nodes run (`outlast help OPERATIONS`)",
+                "install the version that the other nodes run, or remove this node's highest_level setting "
+                "(`outlast help OPERATIONS`)",
             )
     holding = sorted(name for name, understands in levels.items() if understands == level)
     if holding and max(levels.values()) > level:
@@ -458,8 +461,8 @@ def _levels(said: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
             "upgrade_unfinished",
             f"the cluster stays at log level {level} because of {', '.join(holding)}, although other nodes support "
             f"level {max(levels.values())}",
-            "to finish the upgrade, install the new version on those nodes, or remove their highest_level setting. "
-            "After that, you cannot downgrade (`outlast help OPERATIONS`)",
+            f"to finish the upgrade, install the new version on {', '.join(holding)}, or remove the highest_level "
+            "setting there. After that, you cannot downgrade (`outlast help OPERATIONS`)",
         )
 
 
@@ -496,8 +499,9 @@ def _participants(facts: ClusterFacts, limit_s: float) -> Iterable[Finding]:
 def _remedy_for_participant(name: str, trouble: str) -> str:
     if "status 401" in trouble:
         return (
-            f"make the token in its --participant-token-file match the nodes' participant-{name}.token (or "
-            "participant_token, if they lack that file), and send the nodes SIGHUP"
+            f"the nodes send the token in participant-{name}.token, or else participant_token. Add that token to the "
+            "participant's --participant-token-file, and restart the participant. Alternatively, correct the nodes' "
+            "token, and send them SIGHUP"
         )
     if "certificate" in trouble.lower():
         return "correct its certificate or the nodes' participants.ca, and send SIGHUP to the side that you changed"

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from ..http_client import Caller, Unreachable
 from ..response_checks import CREDENTIALS, fits
+from .expiry import Expiry
 from .findings import Finding, Severity, finding
 
 Loaded = Mapping[str, Mapping[str, Any]]
@@ -41,6 +42,7 @@ def judge(said: Sequence[Mapping[str, Any]], loaded: Loaded, participants: Itera
     yield from _callers(said)
     yield from _node_authorities(loaded)
     yield from _client_authorities(loaded)
+    yield from _participant_authorities(loaded)
     comparable = _with_same_secret(said, loaded)
     tokens = {node: ", ".join(sorted(set(each["tokens"]))) or "none" for node, each in comparable.items()}
     if len(set(tokens.values())) > 1:
@@ -52,6 +54,8 @@ def judge(said: Sequence[Mapping[str, Any]], loaded: Loaded, participants: Itera
             f"access. Fingerprints: {_listed(tokens)}",
             f"copy the token file that you edited last {_EVERY_NODE}",
         )
+    else:
+        yield from _signing_tokens(comparable)
     for name, sent in differing_participant_tokens(said, loaded, participants).items():
         yield finding(
             f"participant {name}",
@@ -77,6 +81,19 @@ def differing_participant_tokens(
         for name in participants
     }
     return {name: by_node for name, by_node in sent.items() if len(set(by_node.values())) > 1}
+
+
+def _signing_tokens(loaded: Loaded) -> Iterable[Finding]:
+    first = {node: each["tokens"][0] for node, each in loaded.items() if each["tokens"]}
+    if len(set(first.values())) > 1:
+        yield finding(
+            "cluster",
+            Severity.WARNING,
+            "tokens_differ",
+            "the nodes list the cluster tokens in different orders. Each node signs links with its first token, so "
+            f"some new links will stop working when you remove the old token. First tokens: {_listed(first)}",
+            f"put the new token on the first line, copy the token file {_EVERY_NODE}",
+        )
 
 
 def _with_same_secret(said: Sequence[Mapping[str, Any]], loaded: Loaded) -> Loaded:
@@ -153,8 +170,7 @@ def _next_start(where: str, loaded: Mapping[str, Any]) -> Iterable[Finding]:
 
 
 def _node_authorities(loaded: Loaded) -> Iterable[Finding]:
-    trusted = {node: ", ".join(each["node_cas"]) or "none" for node, each in loaded.items() if "node_cas" in each}
-    if len(set(trusted.values())) > 1:
+    if trusted := _differing_cas(loaded, "node_cas"):
         yield finding(
             "cluster",
             Severity.WARNING,
@@ -166,8 +182,7 @@ def _node_authorities(loaded: Loaded) -> Iterable[Finding]:
 
 
 def _client_authorities(loaded: Loaded) -> Iterable[Finding]:
-    trusted = {node: ", ".join(each["client_cas"]) or "none" for node, each in loaded.items()}
-    if len(set(trusted.values())) > 1:
+    if trusted := _differing_cas(loaded, "client_cas"):
         yield finding(
             "cluster",
             Severity.WARNING,
@@ -175,6 +190,41 @@ def _client_authorities(loaded: Loaded) -> Iterable[Finding]:
             "the nodes trust different CAs for client certificates, so a certificate may work on only some of them. "
             f"Fingerprints: {_listed(trusted)}",
             "give all nodes the same tls.client_ca, and restart the nodes that you changed, one at a time",
+        )
+
+
+def _participant_authorities(loaded: Loaded) -> Iterable[Finding]:
+    if trusted := _differing_cas(loaded, "participant_cas"):
+        yield finding(
+            "cluster",
+            Severity.WARNING,
+            "participant_cas_differ",
+            "the nodes trust different CAs for the participants' certificates, so transactions may fail after a change "
+            f"of leader. Fingerprints: {_listed(trusted)}",
+            "give all nodes the same participants.ca, and restart the nodes that you changed, one at a time",
+        )
+
+
+def _differing_cas(loaded: Loaded, field: str) -> dict[str, str]:
+    """Each node's fingerprints in `field`, or nothing if all nodes agree."""
+    trusted = {node: ", ".join(each[field]) or "none" for node, each in loaded.items() if field in each}
+    return trusted if len(set(trusted.values())) > 1 else {}
+
+
+def judge_issuers(loaded: Loaded, certificates: Iterable[Expiry]) -> Iterable[Finding]:
+    """During a CA rotation, shows which servers would be locked out by the removal of a CA."""
+    servers: dict[str, list[str]] = {}
+    for each in certificates:
+        if each.issuer is not None:
+            servers.setdefault(each.issuer, []).append(each.where)
+    if servers and any(len(each.get("node_cas", ())) > 1 for each in loaded.values()):
+        groups = (f"{issuer} is used by {', '.join(sorted(names))}" for issuer, names in sorted(servers.items()))
+        yield finding(
+            "cluster",
+            Severity.INFO,
+            "several_cas",
+            f"the nodes trust more than one CA. {'; '.join(groups)}",
+            "before you remove a CA, replace the certificates of all servers and clients that still use it",
         )
 
 

@@ -34,6 +34,8 @@ class Expiry(NamedTuple):
     where: str
     what: str
     at: float
+    issuer: str | None = None
+    """Identifies the CA, if the certificate was seen in a handshake."""
 
 
 async def look(caller: Caller, nodes: Mapping[str, str], participants: Iterable[Mapping[str, Any]]) -> list[Expiry]:
@@ -62,7 +64,11 @@ async def _of_node(caller: Caller, where: str, url: str) -> list[Expiry]:
         Expiry(where, f"the certificate in {setting.decode()}", float(at))
         for setting, at in _SAMPLE.findall(b"".join(parts))
     ]
-    return loaded if served[0].at in [each.at for each in loaded] else served + loaded
+    for index, each in enumerate(loaded):
+        if each.at == served[0].at:
+            loaded[index] = each._replace(issuer=served[0].issuer)
+            return loaded
+    return served + loaded
 
 
 async def _served(where: str, url: str) -> list[Expiry]:
@@ -73,14 +79,25 @@ async def _served(where: str, url: str) -> list[Expiry]:
             return []
         # An expired certificate must be seen too, so it is not verified.
         der = await presented_certificate(parts.hostname or "", parts.port or 443, within_s=_PATIENCE_S, verify=None)
-        return [Expiry(where, _SERVED, x509.load_der_x509_certificate(der).not_valid_after_utc.timestamp())]
+        certificate = x509.load_der_x509_certificate(der)
+        return [Expiry(where, _SERVED, certificate.not_valid_after_utc.timestamp(), _issuer_of(certificate))]
     except (OSError, *UNREADABLE):
         return []
 
 
+def _issuer_of(certificate: x509.Certificate) -> str:
+    """Includes the start of the CA's key ID, because a replacement CA usually has the same name."""
+    name = repr(certificate.issuer.rfc4514_string())
+    try:
+        key = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
+    except (x509.ExtensionNotFound, *UNREADABLE):
+        return name
+    return f"{name} (key ID {key[:4].hex(':').upper()})" if key else name
+
+
 def judge(expiries: Sequence[Expiry], now: float) -> Iterable[Finding]:
     """A finding for each certificate that expires within `WARNING_S`."""
-    for where, what, at in expiries:
+    for where, what, at, _ in expiries:
         if at - now < WARNING_S:
             yield finding(
                 where,

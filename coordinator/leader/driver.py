@@ -460,7 +460,7 @@ class Driver:
                     if self.leadership.epoch is not None and entry.name in self._ledger.participants:
                         self.delivery.moved(self._ledger.participants[entry.name])
                 case Raised():
-                    _log.info("the cluster's log format is now level %d", self._ledger.level)
+                    _log.info("applied the log entry that raises the log format to level %d", self._ledger.level)
                     self._housekeeper.tell_time()
                 case Resolved() if txn is not None:
                     _log.warning(

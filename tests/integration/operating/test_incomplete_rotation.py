@@ -26,7 +26,7 @@ from tests.support.world import UNHURRIED
 NEW = "another-token-of-sixteen"
 SECRET = "0123456789abcdef"
 CODES = {"tokens_differ", "participant_tokens_differ", "callers_differ", "reload_needed", "restart_needed"}
-CODES |= {"config_invalid", "files_missing", "client_cas_differ", "node_cas_differ"}
+CODES |= {"config_invalid", "files_missing", "client_cas_differ", "node_cas_differ", "participant_cas_differ"}
 
 
 def write(path, *lines):
@@ -34,11 +34,11 @@ def write(path, *lines):
     path.write_text("\n".join(lines))
 
 
-async def examine(url, token, ca):
+async def examine(url, token, ca, codes=CODES | {"reload_failed"}):
     report = Report()
     async with Caller([url], token=token, ca=ca) as caller:
         doctor.judge(await doctor.look(caller), report, limit_s=60)
-    return [each for each in report.findings if each.code in CODES | {"reload_failed"}]
+    return [each for each in report.findings if each.code in codes]
 
 
 class Site:
@@ -106,7 +106,11 @@ async def test_a_node_that_keeps_the_old_cluster_token(site):
     assert not any(secret in repr(finding) for secret in (NEW, TOKEN, SECRET))
     write(site.folder / "n1" / "token", TOKEN, NEW)
     site.sighup("n1")
-    assert await site.found() == [], "both nodes accept both tokens, so the order does not matter"
+    (finding,) = await site.findings()
+    assert "in different orders" in finding.what
+    write(site.folder / "n1" / "token", NEW, TOKEN)
+    site.sighup("n1")
+    assert await site.found() == []
 
 
 async def test_a_node_that_lacks_the_new_token_is_not_said_to_need_a_restart(site):
@@ -176,6 +180,35 @@ async def test_an_added_ca_must_reach_every_node_and_a_removed_ca_needs_a_restar
     site.sighup("n2")
     assert await site.found() == [("node n2", "restart_needed")]
     assert "tls.ca has changed, but the removal of a CA takes effect only when the node restarts" in caplog.text
+
+
+async def test_a_node_that_still_uses_the_old_ca_is_listed(site):
+    async def issuers():
+        found = await examine(site.nodes["n1"].config.me.url, TOKEN, site.folder / "n1" / "ca.pem", {"several_cas"})
+        return sorted(group for each in found for group in re.findall("is used by ([^;]+)", each.what))
+
+    assert await issuers() == []
+    new = Pki(site.folder / "new")
+    for node in site.nodes:
+        write(site.folder / node / "ca.pem", site.pki.ca.read_text(), new.ca.read_text())
+        site.sighup(node)
+    assert await issuers() == ["node n1, node n2"]
+    config = site.nodes["n1"].config
+    renewed = new.configured(config, new.node("n1")).tls
+    write(config.tls.certificate, renewed.certificate.read_text())
+    write(config.tls.key, renewed.key.read_text())
+    site.sighup("n1")
+    assert await issuers() == ["node n1", "node n2"]
+
+
+async def test_a_follower_without_the_ca_of_the_participants(tmp_path):
+    site, replicas = Site(tmp_path), Replicas(nodes=("n1", "n2"))
+    one, two = map(site.config, configs(("n1", "n2", "n3"))[:2])
+    one = replace(one, participants=replace(one.participants, ca=site.pki.ca))
+    async with running(one, replicas.logs["n1"], ready=False), running(two, replicas.logs["n2"], ready=False):
+        (finding,) = await examine(one.me.url, TOKEN, site.pki.ca)
+    assert finding.code == "participant_cas_differ"
+    assert re.search("n1 has [0-9a-f]{8}; n2 has none", finding.what)
 
 
 async def test_files_may_be_deleted_after_startup(site):

@@ -516,4 +516,4 @@ async def test_a_raised_level_is_logged(caplog):
     with caplog.at_level(logging.INFO):
         async with led({}):
             pass
-    assert f"log format is now level {NEWEST}" in caplog.text
+    assert f"raises the log format to level {NEWEST}" in caplog.text
