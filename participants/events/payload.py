@@ -56,4 +56,4 @@ def data_of(topic: str, payload: Mapping[str, Any]) -> dict[str, Any]:
             return data
         case {"data_error": str(reason)}:
             raise Malformed(f"this {topic} event cannot be delivered: {reason:.200}")
-    raise Malformed(f'{topic} is an event, whose fields are in an object "data"')
+    raise Malformed(f'{topic} is an event, so its payload needs a JSON object in the field "data"')

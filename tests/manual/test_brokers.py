@@ -50,8 +50,9 @@ async def rabbitmq(shared_broker):
     """The broker, without the queues and messages of earlier tests."""
     async with await aio_pika.connect(shared_broker.url) as connection:
         channel = await connection.channel()
-        for name in ("stock", "stock.dead", "mail", "mail.dead", "seen"):
-            await channel.queue_delete(name)
+        for service in ("stock", "mail", "seen"):
+            await channel.queue_delete(f"{service}.{TOPIC}")
+            await channel.queue_delete(f"{service}.{TOPIC}.dead")
     return shared_broker
 
 
@@ -61,11 +62,19 @@ def written(name, broker, port=0, node=""):
     return re.sub(r"^NODES = .*$", f'NODES = ["{node}"]', code, flags=re.MULTILINE)
 
 
-async def queue_of(channel, name):
-    """A queue that gets all events, as the page's."""
-    arguments = {"x-queue-type": "quorum", "x-dead-letter-exchange": "", "x-dead-letter-routing-key": f"{name}.dead"}
+async def queue_of(channel, service, topic=TOPIC):
+    """The queue that the page's consumer declares for this service and topic."""
+    name = f"{service}.{topic}"
+    arguments = {
+        "x-queue-type": "quorum",
+        "x-dead-letter-exchange": "",
+        "x-dead-letter-routing-key": f"{name}.dead",
+        "x-dead-letter-strategy": "at-least-once",
+        "x-overflow": "reject-publish",
+        "x-delivery-limit": 1_000_000,
+    }
     queue = await channel.declare_queue(name, durable=True, arguments=arguments)
-    await queue.bind("amq.topic", TOPIC)
+    await queue.bind("amq.topic", topic)
     return queue
 
 
@@ -113,6 +122,7 @@ class World:
             self.node = await stack.enter_async_context(running())
             stock = Operations()
             stock.on(TOPIC)(pack)
+            stock.on("cancelled")(unpack)
             packed = "CREATE TABLE packed(gid TEXT PRIMARY KEY NOT NULL, number, amount)"
             services = (("orders", Operations(), ""), ("stock", stock, packed), ("mail", stock, packed))
             for name, operations, schema in services:
@@ -135,11 +145,13 @@ class World:
             (self.folder / name).write_text(written(name, self.broker, self.port, self.node.url))
             self.programs[name] = await asyncio.create_subprocess_exec(sys.executable, name, cwd=self.folder)
 
-    async def consume_for(self, service):
+    async def consume_for(self, service, topic=TOPIC):
         """Starts a copy of the page's consumer for this service."""
         code = written("from_rabbitmq.py", self.broker, node=self.node.url)
-        code = code.replace('SERVICE = "stock"', f'SERVICE = "{service}"')
-        self.programs[service] = await asyncio.create_subprocess_exec(sys.executable, "-c", code, cwd=self.folder)
+        code = code.replace('SERVICE = "stock"', f'SERVICE = "{service}"').replace(TOPIC, topic)
+        self.programs[service, topic] = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", code, cwd=self.folder
+        )
 
     async def kill(self):
         for program in self.programs.values():
@@ -169,12 +181,16 @@ def pack(branch, order: int, amount: Decimal = Decimal(0)):
     branch.execute("INSERT INTO packed VALUES (?, ?, ?)", (branch.gid, order, str(amount)))
 
 
+def unpack(branch, order: int):
+    pack(branch, -order)
+
+
 async def repeat(channel):
     """All messages so far come again, as if no confirmation had arrived."""
     seen = await messages(await queue_of(channel, "seen"))
     for each in seen:
         again = aio_pika.Message(each.body, message_id=each.message_id)
-        await channel.default_exchange.publish(again, "stock")
+        await channel.default_exchange.publish(again, f"stock.{TOPIC}")
     return seen
 
 
@@ -239,9 +255,9 @@ async def channel(rabbitmq):
         yield channel
 
 
-async def send(channel, body, message_id):
+async def send(channel, body, message_id, topic=TOPIC):
     exchange = await channel.get_exchange("amq.topic")
-    await exchange.publish(aio_pika.Message(body, message_id=message_id), TOPIC)
+    await exchange.publish(aio_pika.Message(body, message_id=message_id), topic)
 
 
 async def test_two_services_each_handle_the_same_message(rabbitmq, channel, tmp_path):
@@ -254,15 +270,26 @@ async def test_two_services_each_handle_the_same_message(rabbitmq, channel, tmp_
         await eventually(lambda: world.packed() == world.packed("mail") == once, "both have them", within_s=PATIENCE_S)
 
 
+async def test_consumers_of_two_topics_do_not_take_each_others_messages(rabbitmq, channel, tmp_path):
+    async with World(tmp_path, rabbitmq) as world:
+        await queue_of(channel, "stock", "cancelled")
+        await send(channel, b'{"order": 1}', "first")
+        await send(channel, b'{"order": 2}', "second", "cancelled")
+        for count, topic in enumerate(("cancelled", TOPIC), 1):
+            await world.consume_for("stock", topic)
+            await world.arrive(count)
+        assert world.packed() == Counter([1, -2])
+
+
 async def test_messages_that_cannot_be_submitted_go_to_the_dead_letter_queue(rabbitmq, channel, tmp_path):
     async with World(tmp_path, rabbitmq) as world:
         await send(channel, b'{"order": 1}', "first")
         await world.consume_for("stock")
         await world.arrive(1)
-        bad = {b'{"order": 2}': "first", b"not JSON": "second"}
+        bad = {b'{"order": 2}': "first", b"not JSON": "second", b"[3]": "third"}
         for body, message_id in bad.items():
             await send(channel, body, message_id)
-        dead_letters, found = await channel.get_queue("stock.dead"), []
+        dead_letters, found = await channel.get_queue(f"stock.{TOPIC}.dead"), []
 
         async def all_are_dead_letters():
             found.extend(each.body for each in await messages(dead_letters))

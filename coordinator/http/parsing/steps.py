@@ -136,7 +136,9 @@ def _check_names(named: Collection[str], known: Collection[str], where: str) -> 
     for name in named:
         if name not in known:
             some = ", ".join([*list(known)[:_SHOWN], *(["..."] if len(known) > _SHOWN else [])])
-            raise Unprocessable(f"{where} names {name[:100]!r}; the branches are {some}", code="unknown_step")
+            raise Unprocessable(
+                f"{where} refers to the unknown step {name[:100]!r} (known steps: {some})", code="unknown_step"
+            )
 
 
 def _before(plans: Sequence[BranchPlan]) -> Mapping[str, Collection[str]]:

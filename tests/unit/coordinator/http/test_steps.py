@@ -83,8 +83,12 @@ def test_valid_plans_are_accepted(branches):
     [
         ([step("a", after="a")], "cycle", "a after a"),
         ([step("x", after=""), step("a", after="c"), step("b"), step("c")], "cycle", "a after c after b after a"),
-        ([step("a", after="A")], "unknown_step", "branches[0].after names 'A'; the branches are a"),
-        ([step("a"), step("b", payload=[{"$result": "c"}])], "unknown_step", "branches[1].payload names 'c'"),
+        ([step("a", after="A")], "unknown_step", "branches[0].after refers to the unknown step 'A' (known steps: a)"),
+        (
+            [step("a"), step("b", payload=[{"$result": "c"}])],
+            "unknown_step",
+            "branches[1].payload refers to the unknown step 'c'",
+        ),
         ([step("a"), step("b", after="", payload={"$result": "a"})], "result_not_before", "add that step to `after`"),
         ([step("a", payload={"$result": "a"})], "result_not_before", "result of a"),
         ([step("a"), step("b", payload={"$result": "a", "at": "x"})], "invalid_result", "JSON pointer"),
