@@ -336,7 +336,7 @@ def _explain_participant(folder: Path, name: str, *, has_roles: bool) -> None:
     if has_roles:
         print(f"Every node needs {own} too, next to node.toml, and then SIGHUP.")
         if not _has_setting(folder, "token_folder"):
-            print(f"The first time, add this to [participants] in every node.toml, and restart: {_FOLDER_SETTING}")
+            print(f"If a node.toml lacks this line under [participants], add it and restart: {_FOLDER_SETTING}")
 
 
 def _has_setting(folder: Path, name: str) -> bool:

@@ -234,9 +234,7 @@ def _check(arguments: argparse.Namespace) -> None:
     if arguments.kind == "sqlite" and not (arguments.operations and arguments.database):
         raise Usage("sqlite needs --operations MODULE:NAME and --database FILE")
     if arguments.kind in _SERVED and not arguments.operations:
-        raise Usage(
-            f"{arguments.kind} needs --operations MODULE:NAME; if there are no operations, name an empty Operations()"
-        )
+        raise Usage(f"{arguments.kind} needs --operations MODULE:NAME; the Operations object may be empty")
 
 
 async def _reloading(arguments: argparse.Namespace) -> int:

@@ -330,7 +330,7 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
                     "check the node's log: its network, its certificate, its `secret` or its `generation` may be wrong",
                 )
             continue
-        problem = "cannot be verified" if node.has_bad_certificate else "is not responding"
+        problem = "was not inspected" if node.has_bad_certificate else "is not responding"
         yield finding(
             f"node {node.url}",
             Severity.WARNING,

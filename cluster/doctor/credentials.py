@@ -201,7 +201,7 @@ def _participant_authorities(loaded: Loaded) -> Iterable[Finding]:
             "participant_cas_differ",
             "the nodes trust different CAs for the participants' certificates, so transactions may fail after a change "
             f"of leader. Fingerprints: {_listed(trusted)}",
-            "give all nodes the same participants.ca, and restart the nodes that you changed, one at a time",
+            "give all nodes the same participants.ca. SIGHUP is enough to add a CA; other changes need a restart",
         )
 
 

@@ -86,7 +86,7 @@ async def _served(where: str, url: str) -> list[Expiry]:
 
 
 def _issuer_of(certificate: x509.Certificate) -> str:
-    """Includes the start of the CA's key ID, because a replacement CA usually has the same name."""
+    """Includes the start of the CA's key ID, because a replacement CA can have the same name."""
     name = repr(certificate.issuer.rfc4514_string())
     try:
         key = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier

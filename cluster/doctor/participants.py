@@ -11,7 +11,7 @@ from typing import Any, Final, cast
 from outlast.coordinator.protocol.causes import Cause, cause_in
 from outlast.coordinator.reading.json_text import whole
 
-from ..http_client import ApiResponse, BadCertificate, Caller, Unreachable, Unverified
+from ..http_client import ApiResponse, Caller, Unreachable, Unverified
 from ..response_checks import Shape, fits, note, printable
 from .causes import database_finding
 from .findings import Finding, Report, Severity, Unseen, finding
@@ -81,8 +81,6 @@ async def _look(caller: Caller, name: str, url: str, cluster: str | None) -> Par
     except Unreachable as error:
         # A server that could not be verified may be healthy: the doctor may just lack the right options.
         facts.trouble, facts.silent = str(error), not isinstance(error, Unverified)
-        if isinstance(error, BadCertificate):
-            facts.trouble += ". To give the doctor the participant's CA, use --participant-ca"
         return facts
     body = answer.body
     if answer.status == 404:
@@ -231,12 +229,21 @@ def _cut_off(where: str, facts: ParticipantFacts, cluster: str | None, limit_s: 
     if not ours or not all(each["trouble"] for each in ours):
         return None
     rejection = next((each for each in ours if "status 401" in each["trouble"]), None)
-    # An outage may end by itself, but a rejected token or certificate stays rejected.
-    is_lasting = rejection is not None or all("certificate was rejected" in each["trouble"] for each in ours)
-    if not is_lasting and not all(_is_old(each["since"], facts.now, limit_s) for each in ours):
-        return None
+    if rejection is not None:
+        problem = "cannot authenticate to any node"
+        remedy = "give the participant a token that the nodes accept (--token-file), and restart it"
+    elif all("certificate was rejected" in each["trouble"] for each in ours):
+        problem = "cannot verify the certificate of any node"
+        remedy = "check the nodes' certificates. If the participant's --ca file lacks their CA, add it and restart"
+    elif all(_is_old(each["since"], facts.now, limit_s) for each in ours):
+        problem = "cannot reach any node that it knows"
+        remedy = (
+            "restart the participant with the URLs of the current nodes (--register or --coordinator, or "
+            "`coordinators` in its ServerSettings); if its URLs are correct, check its network, token and CA"
+        )
+    else:
+        return None  # unlike a rejected token or certificate, an outage may end by itself
     shown = rejection or ours[0]
-    problem = "cannot reach any node that it knows" if rejection is None else "cannot authenticate to any node"
     urls = dict.fromkeys(url for each in ours for url in (each["url"], *each["discovered"]))
     return Finding(
         severity=Severity.WARNING,
@@ -246,12 +253,7 @@ def _cut_off(where: str, facts: ParticipantFacts, cluster: str | None, limit_s: 
             f"the participant {problem} ({', '.join(urls)}): {shown['trouble']}; it can neither resolve "
             "in-doubt branches nor send events"
         ),
-        todo=(
-            "give the participant a token that the nodes accept (--token-file), and restart it"
-            if rejection is not None
-            else "restart the participant with the URLs of the current nodes (--register or --coordinator, or "
-            "`coordinators` in its ServerSettings); if its URLs are correct, check its network, token and CA"
-        ),
+        todo=remedy,
         since=shown["since"],
     )
 

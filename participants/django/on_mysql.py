@@ -143,13 +143,13 @@ async def _savepoint(branch: MariaDbBranch, command: str, name: str) -> None:
     if not command.startswith("ROLLBACK"):
         _require_no_failure(branch)
     try:
+        if branch.rollbacks is not None and (counting := branch.rollbacks.before(f"{command} {name}")) is not None:
+            await counting
         await session.run(f"{command} {name}")
     except BaseException as error:
         branch.failure = branch.failure or error  # after a deadlock, the savepoint is gone with the transaction
         raise
     branch.failure = None
-    if branch.rollbacks is not None:
-        branch.rollbacks.note(f"{command} {name}")
 
 
 async def _configure(branch: MariaDbBranch, sql: str, parameters: Any = ()) -> None:

@@ -10,7 +10,7 @@ a connection that was enlisted without a pool is unusable afterwards. On MySQL t
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 import asyncmy
@@ -121,6 +121,10 @@ class _AsyncLink:
         async with self.connection.cursor() as cursor:
             await cursor.execute(statement)
             return await cursor.fetchall() if cursor.description else ()
+
+    async def send_after(self, first: Coroutine[Any, Any, None], send: Callable[[], Any]) -> Any:
+        await first
+        return await send()
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

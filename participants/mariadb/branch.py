@@ -149,8 +149,7 @@ class MariaDbBranch(Publishes):
                 self.only_reads = False
             self.writes += word in _WRITING_WORDS
             if word == "CALL" and self.rollbacks is not None:
-                await self.rollbacks.start()
-                self.rollbacks.note(sql)
+                await self.rollbacks.before_call()
             changed, last_id, rows = await self._runs.run(sql, parameters)
             # WITH can introduce a query or a write. A write has no result set, unless it asks for one.
             self.writes += word == "WITH" and (rows is None or _RETURNING.search(sql) is not None)

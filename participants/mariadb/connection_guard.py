@@ -15,11 +15,14 @@ _SERVER_GONE: Final = 2006
 class ConnectionGuard:
     """Guards `connection` until `remove` is called.
 
-    error: the driver's `OperationalError`. on_statement: receives each statement before the driver sends it.
+    error: the driver's `OperationalError`. intercept: takes each statement, and the function that sends it.
     """
 
     def __init__(
-        self, connection: Any, error: Callable[[int, str], Exception], on_statement: Callable[[str], None]
+        self,
+        connection: Any,
+        error: Callable[[int, str], Exception],
+        intercept: Callable[[str, Callable[[], Any]], Any],
     ) -> None:
         self._connection, self._error = connection, error
         self.is_rollback_requested = False
@@ -29,8 +32,8 @@ class ConnectionGuard:
         send = connection.query
 
         def query(sql: Any, *arguments: Any, **options: Any) -> Any:
-            on_statement(sql if isinstance(sql, str) else str(sql, "latin-1"))
-            return send(sql, *arguments, **options)
+            text = sql if isinstance(sql, str) else str(sql, "latin-1")
+            return intercept(text, partial(send, sql, *arguments, **options))
 
         replacements: dict[str, Callable[..., Any]] = {
             "begin": lambda: self._refuse("begin"),

@@ -12,7 +12,7 @@ The methods are coroutines that wait only through their `Link`, so a synchronous
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, Protocol
 
 from outlast.coordinator.protocol.messages import Gid
@@ -89,6 +89,10 @@ class Link(Protocol):
         """Runs a statement, and returns its rows in the format that the application has configured."""
         ...
 
+    def send_after(self, first: Coroutine[Any, Any, None], send: Callable[[], Any]) -> Any:
+        """Runs `first`, and then the driver's call `send`. The result is awaitable if the driver is asynchronous."""
+        ...
+
     async def sleep(self, seconds: float) -> None:
         """Waits."""
         ...
@@ -112,7 +116,7 @@ class XaBranch:
         self._replaced: dict[str, float] = {}
         """The session's own values of the timeouts that `end_within` has lowered."""
         self._rollbacks = RollbackCounter(self._rows)
-        self.is_prepared = False
+        self._is_preparing = self.is_prepared = False
 
     @property
     def holds_connection(self) -> bool:
@@ -148,7 +152,7 @@ class XaBranch:
         await self._rollbacks.start()
         await self._start()
         self._reads = LockingReadWatch(flavor, keeps_snapshot=self._level == "REPEATABLE-READ")
-        self._guard = ConnectionGuard(self._link.connection, self._link.errors.OperationalError, self._note)
+        self._guard = ConnectionGuard(self._link.connection, self._link.errors.OperationalError, self._intercept)
 
     async def end_within(self, within_s: float) -> None:
         """Makes the server end a branch that stalls for longer."""
@@ -158,7 +162,7 @@ class XaBranch:
 
     async def prepare(self) -> None:
         """Inserts the marker and prepares the branch."""
-        self._reads.stop()
+        self._is_preparing = True
         await self._require_intact()
         try:
             await self._insert_marker()
@@ -194,9 +198,12 @@ class XaBranch:
         if self._replaced:
             await self._rows(deadline.set_statement(self._replaced))
 
-    def _note(self, sql: str) -> None:
+    def _intercept(self, sql: str, send: Callable[[], Any]) -> Any:
+        if self._is_preparing:  # the remaining statements are Outlast's own
+            return send()
         self._reads.note(sql)
-        self._rollbacks.note(sql)
+        counting = self._rollbacks.before(sql)
+        return send() if counting is None else self._link.send_after(counting, send)
 
     async def _start(self) -> None:
         try:

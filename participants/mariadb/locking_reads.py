@@ -15,8 +15,11 @@ _log = logging.getLogger(__name__)
 FOR_UPDATE: Final = re.compile(r"\bFOR\s+UPDATE\b", re.IGNORECASE)
 _SHARED: Final = re.compile(r"\b(?:LOCK\s+IN\s+SHARE\s+MODE|FOR\s+SHARE)\b", re.IGNORECASE)
 _QUOTED: Final = re.compile(r"'(?:[^'\\]|\\.|'')*'|\"(?:[^\"\\]|\\.|\"\")*\"|`[^`]*`", re.DOTALL)
+_COMMENT: Final = re.compile(r"/\*.*?\*/|--\s[^\n]*", re.DOTALL)
 _FROM: Final = re.compile(r"\bFROM\b", re.IGNORECASE)
-_START: Final = re.compile(r"(?:[\s(]|/\*.*?\*/|--[^\n]*\n)*+(SELECT|WITH|SAVEPOINT)\b", re.IGNORECASE | re.DOTALL)
+_START: Final = re.compile(
+    r"(?:[\s(]|/\*.*?\*/|--[^\n]*\n)*+(SELECT|WITH|SAVEPOINT|UPDATE)\b", re.IGNORECASE | re.DOTALL
+)
 
 _SHARED_LOCK_WARNING: Final = (
     "an enlisted branch has taken a shared lock (LOCK IN SHARE MODE). MariaDB releases shared locks when the branch is "
@@ -46,19 +49,16 @@ class LockingReadWatch:
         self._releases_shared_locks = flavor is MARIADB
         self._keeps_snapshot = keeps_snapshot
         self._has_snapshot = self._expects_new_snapshot = self._has_locked = False
-        self._is_stopped = False
-
-    def stop(self) -> None:
-        """Ignores further statements, which are Outlast's own."""
-        self._is_stopped = True
 
     def note(self, sql: str) -> None:
         """Call this before the driver sends a statement."""
-        if self._is_stopped or (start := _START.match(sql)) is None:
+        if (start := _START.match(sql)) is None:
             return
         if start[1].upper() == "SAVEPOINT":
             self._expects_new_snapshot, self._has_locked = self._has_snapshot, False
-        elif shared_lock_in(sql):
+        elif start[1].upper() == "UPDATE":
+            self._has_locked = False  # the next query usually reloads this row, and sees the branch's own change
+        elif shared_lock_in(_COMMENT.sub(" ", sql)):
             self._has_locked = True
             if self._releases_shared_locks:
                 _warn(_SHARED_LOCK_WARNING)

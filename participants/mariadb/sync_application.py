@@ -9,7 +9,7 @@ session would silently lack whatever the application has set in the old one.
 
 import logging
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, NoReturn
 
 from outlast.coordinator.client.coroutines import run_now
@@ -114,6 +114,10 @@ class _SyncLink:
         with self.connection.cursor() as cursor:
             cursor.execute(statement)
             return cursor.fetchall() if cursor.description else ()
+
+    def send_after(self, first: Coroutine[Any, Any, None], send: Callable[[], Any]) -> Any:
+        run_now(first)
+        return send()
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251  # there is no event loop

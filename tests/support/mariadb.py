@@ -79,7 +79,7 @@ CREATE PROCEDURE withdraw(amount int) BEGIN
   DECLARE CONTINUE HANDLER FOR SQLEXCEPTION SET failed = true;
   UPDATE account SET balance = balance - amount WHERE name = 'ann';
   IF amount > 50 THEN SIGNAL SQLSTATE '45000'; END IF;
-  IF failed THEN ROLLBACK; END IF;
+  IF failed THEN ROLLBACK; ROLLBACK; END IF;
 END
 """
-"""Rolls back for an amount above 50. Its handler also swallows the error with which XA rejects that ROLLBACK."""
+"""Above 50, it rolls back twice, as nested procedures would. Its handler swallows XA's rejection of that."""

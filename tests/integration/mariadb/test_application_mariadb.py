@@ -47,6 +47,13 @@ class TestMariaDb(ApplicationContract):
         assert await bank.balance("ann") == 100
         await bank.over()
 
+    async def test_a_failed_procedure_can_be_undone_with_a_savepoint(self, bank: MariaDbBank, client: Client) -> None:
+        await bank.other.run(WITHDRAW)
+        async with bank.pool() as pool, client.transaction(wait="ended") as tx, tx.enlist("bank", pool) as connection:
+            for statement in ("SAVEPOINT a", "CALL withdraw(60)", "ROLLBACK TO a", "CALL withdraw(10)"):
+                await connection.cursor().execute(statement)
+        assert await bank.balance("ann") == 90
+
     async def test_the_statements_in_the_document_are_what_the_participant_looks_for(self, bank: MariaDbBank) -> None:
         """For other languages: docs/PARTICIPANT_API.md, with the names that stand there put into ours."""
         (sql,) = re.findall(r"^```sql\n(SELECT DATABASE.*?)^```$", DOCUMENT.read_text(), re.MULTILINE | re.DOTALL)

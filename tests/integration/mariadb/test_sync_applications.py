@@ -241,6 +241,13 @@ def test_a_session_can_roll_back_a_failed_procedure_and_continue(bank, engine, i
     assert bank.balances() == {"ann": 90, "bob": 100}
 
 
+def test_an_undone_call_does_not_hide_a_later_rollback(bank, source):
+    with pytest.raises(TransactionAborted, match="tried to run ROLLBACK"), bank.enlisted(source()) as given:
+        for statement in ("SAVEPOINT `a-1`", "CALL withdraw(1)", "ROLLBACK TO `a-1`", "CALL withdraw(60)"):
+            run(given, statement)
+    assert bank.balances() == UNTOUCHED
+
+
 def test_a_later_savepoint_does_not_hide_an_ignored_rollback(bank, engine):
     with pytest.raises(TransactionAborted, match="tried to run ROLLBACK"), bank.enlisted(engine) as session:
         run(session, "CALL withdraw(60)")
