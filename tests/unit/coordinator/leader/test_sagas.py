@@ -329,7 +329,7 @@ async def test_a_participant_that_knows_no_steps_refuses_them(shop: Shop) -> Non
         shop.rules["do b"] = lambda _, status=status: http(status, {"detail": "what?"})
         txn = await shop.ended(await shop.begin(plan("a"), plan("b", after="a")))
         assert txn.reason is not None
-        assert txn.reason.startswith(f"b refused: no_steps: the participant answered {status}")
+        assert txn.reason.startswith(f"b refused: no_steps: the participant returned {status}")
 
 
 async def test_a_participant_without_steps_refuses_them_even_if_it_was_down_at_first(shop: Shop) -> None:
@@ -339,7 +339,7 @@ async def test_a_participant_without_steps_refuses_them_even_if_it_was_down_at_f
     await eventually(lambda: shop.led.driver.delivery.channels.status()["old"].down)
     async with gone:
         await eventually(lambda: shop.txn(gid).ended_at is not None)
-    assert (shop.txn(gid).reason or "").startswith("x refused: no_steps: the participant answered 404")
+    assert (shop.txn(gid).reason or "").startswith("x refused: no_steps: the participant returned 404")
     assert {heard.call for heard in gone.heard} == {"do"}
 
 
