@@ -143,9 +143,11 @@ async def _savepoint(branch: MariaDbBranch, command: str, name: str) -> None:
     if not command.startswith("ROLLBACK"):
         _require_no_failure(branch)
     try:
-        if branch.rollbacks is not None and (counting := branch.rollbacks.before(f"{command} {name}")) is not None:
-            await counting
-        await session.run(f"{command} {name}")
+        sql = f"{command} {name}"
+        if branch.rollbacks is None:
+            await session.run(sql)
+        else:
+            await branch.rollbacks.run(sql, lambda: session.run(sql))
     except BaseException as error:
         branch.failure = branch.failure or error  # after a deadlock, the savepoint is gone with the transaction
         raise

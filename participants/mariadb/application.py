@@ -59,6 +59,8 @@ class MariaDbWork(Enlisted):
     def __init__(self, connection: Any, pool: Any, xa: XaBranch) -> None:
         super().__init__(connection, pool)
         self._xa = xa
+        # Cached prepared statements would bypass the connection's guard. The setting has no public accessor.
+        self._cache_size, connection._stmt_cache_size = connection._stmt_cache_size, 0  # noqa: SLF001
 
     @property
     def is_connected(self) -> bool:
@@ -96,6 +98,7 @@ class MariaDbWork(Enlisted):
 
     async def _end(self) -> None:
         use_plain_cursors(self.connection)
+        self.connection._stmt_cache_size = self._cache_size  # noqa: SLF001
         await self._xa.end()
 
     def _break_off(self) -> None:
@@ -122,9 +125,11 @@ class _AsyncLink:
             await cursor.execute(statement)
             return await cursor.fetchall() if cursor.description else ()
 
-    async def send_after(self, first: Coroutine[Any, Any, None], send: Callable[[], Any]) -> Any:
-        await first
-        return await send()
+    async def call(self, function: Callable[[], Any]) -> Any:
+        return await function()
+
+    def as_driver_call(self, work: Coroutine[Any, Any, Any]) -> Any:
+        return work
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -20,7 +20,7 @@ from outlast.coordinator.protocol.messages import Gid
 from . import deadline
 from .connection_guard import ConnectionGuard
 from .flavor import NOT_DETACHING, SERVER, flavor_of, require_supported
-from .ignored_rollbacks import IGNORED_ROLLBACK, RollbackCounter
+from .ignored_rollbacks import IGNORED_ROLLBACK, RollbackCounter, may_affect_rollbacks
 from .locking_reads import LockingReadWatch
 from .names import marker_insert, text, xid_of
 from .restarts import Older
@@ -89,8 +89,12 @@ class Link(Protocol):
         """Runs a statement, and returns its rows in the format that the application has configured."""
         ...
 
-    def send_after(self, first: Coroutine[Any, Any, None], send: Callable[[], Any]) -> Any:
-        """Runs `first`, and then the driver's call `send`. The result is awaitable if the driver is asynchronous."""
+    async def call(self, function: Callable[[], Any]) -> Any:
+        """Calls a function of the driver, and returns its result."""
+        ...
+
+    def as_driver_call(self, work: Coroutine[Any, Any, Any]) -> Any:
+        """Returns `work` itself for an asynchronous driver, and its result for a synchronous one."""
         ...
 
     async def sleep(self, seconds: float) -> None:
@@ -202,8 +206,9 @@ class XaBranch:
         if self._is_preparing:  # the remaining statements are Outlast's own
             return send()
         self._reads.note(sql)
-        counting = self._rollbacks.before(sql)
-        return send() if counting is None else self._link.send_after(counting, send)
+        if not may_affect_rollbacks(sql):
+            return send()
+        return self._link.as_driver_call(self._rollbacks.run(sql, lambda: self._link.call(send)))
 
     async def _start(self) -> None:
         try:

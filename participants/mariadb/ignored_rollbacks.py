@@ -6,8 +6,8 @@ trace, because it also counts failed statements. ROLLBACK TO SAVEPOINT and XA RO
 """
 
 import re
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, TypeVar
 
 IGNORED_ROLLBACK: Final = (
     "the branch tried to run ROLLBACK, possibly in a stored procedure, and ignored the server's error. Use SIGNAL to "
@@ -19,9 +19,17 @@ _SAVEPOINT: Final = re.compile(
     r"""(?P<name>`[^`]+`|"[^"]+"|[\w$]+)""",
     re.IGNORECASE | re.DOTALL,
 )
-_MAY_ROLL_BACK: Final = re.compile(r"\b(?:CALL|EXECUTE|ROLLBACK)\b", re.IGNORECASE)
-_SEARCHED_CHARACTERS: Final = 1000
-"""A bulk INSERT can have megabytes, and the keywords are near the start of a statement."""
+_KEYWORD: Final = re.compile(r"\b(?:CALL|EXECUTE|ROLLBACK|SAVEPOINT)\b", re.IGNORECASE)
+_SEARCHED_CHARACTERS: Final = 4000
+
+_T = TypeVar("_T")
+
+
+def may_affect_rollbacks(sql: str) -> bool:
+    """Whether a statement must go through `RollbackCounter.run`. Searching a bulk INSERT would take too long."""
+    if len(sql) > _SEARCHED_CHARACTERS:
+        return True
+    return _KEYWORD.search(sql) is not None and not (sql.startswith("RELEASE ") and ";" not in sql)
 
 
 class RollbackCounter:
@@ -49,28 +57,27 @@ class RollbackCounter:
             await self.start()
         self._may_have_changed = True
 
-    def before(self, sql: str) -> Coroutine[Any, Any, None] | None:
-        """Call this before each statement. If it returns a coroutine, run that before the statement too."""
-        if (found := _SAVEPOINT.match(sql)) is not None:
-            name = found["name"].strip('`"').lower()
-            return self._set_savepoint(name) if found["sets"] else self._roll_back_to(name)
-        if _MAY_ROLL_BACK.search(sql, 0, _SEARCHED_CHARACTERS):
+    async def run(self, sql: str, send: Callable[[], Awaitable[_T]]) -> _T:
+        """Runs the statement `sql` by calling `send`, and keeps track of savepoints."""
+        found = _SAVEPOINT.match(sql)
+        if found is None:
             self._may_have_changed = True
-        return None
+            return await send()
+        if self._may_have_changed:  # ORMs set many savepoints, and the query takes about half a millisecond
+            await self._update()
+        result = await send()
+        name = found["name"].strip('`"').lower()
+        if found["sets"]:
+            self._ignored_at_savepoint[name] = self._ignored
+        else:  # the name is unknown if a procedure has set the savepoint
+            self._ignored = self._ignored_at_savepoint.get(name, self._ignored)
+        self._may_have_changed = ";" in sql  # further statements may follow in the same text
+        return result
 
     async def has_ignored_rollback(self) -> bool:
         """Whether a ROLLBACK since `start` has had no effect."""
         await self._update()
         return self._ignored > 0
-
-    async def _set_savepoint(self, name: str) -> None:
-        if self._may_have_changed:  # ORMs set many savepoints, and the query takes about half a millisecond
-            await self._update()
-        self._ignored_at_savepoint[name] = self._ignored
-
-    async def _roll_back_to(self, name: str) -> None:
-        await self._update()
-        self._ignored = self._ignored_at_savepoint.get(name, 0)  # a procedure may have set the savepoint
 
     async def _update(self) -> None:
         if self._total is not None:

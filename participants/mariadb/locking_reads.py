@@ -16,7 +16,7 @@ FOR_UPDATE: Final = re.compile(r"\bFOR\s+UPDATE\b", re.IGNORECASE)
 _SHARED: Final = re.compile(r"\b(?:LOCK\s+IN\s+SHARE\s+MODE|FOR\s+SHARE)\b", re.IGNORECASE)
 _QUOTED: Final = re.compile(r"'(?:[^'\\]|\\.|'')*'|\"(?:[^\"\\]|\\.|\"\")*\"|`[^`]*`", re.DOTALL)
 _COMMENT: Final = re.compile(r"/\*.*?\*/|--\s[^\n]*", re.DOTALL)
-_FROM: Final = re.compile(r"\bFROM\b", re.IGNORECASE)
+_FROM: Final = re.compile(r"\bFROM\b\s*(\S*)", re.IGNORECASE)
 _START: Final = re.compile(
     r"(?:[\s(]|/\*.*?\*/|--[^\n]*\n)*+(SELECT|WITH|SAVEPOINT|UPDATE)\b", re.IGNORECASE | re.DOTALL
 )
@@ -49,6 +49,7 @@ class LockingReadWatch:
         self._releases_shared_locks = flavor is MARIADB
         self._keeps_snapshot = keeps_snapshot
         self._has_snapshot = self._expects_new_snapshot = self._has_locked = False
+        self._updated: set[str] = set()
 
     def note(self, sql: str) -> None:
         """Call this before the driver sends a statement."""
@@ -57,14 +58,16 @@ class LockingReadWatch:
         if start[1].upper() == "SAVEPOINT":
             self._expects_new_snapshot, self._has_locked = self._has_snapshot, False
         elif start[1].upper() == "UPDATE":
-            self._has_locked = False  # the next query usually reloads this row, and sees the branch's own change
+            self._updated.update(sql[start.end() :].split(maxsplit=1)[:1])
         elif shared_lock_in(_COMMENT.sub(" ", sql)):
             self._has_locked = True
             if self._releases_shared_locks:
                 _warn(_SHARED_LOCK_WARNING)
         elif FOR_UPDATE.search(sql):
             self._has_locked = True
-        elif _FROM.search(sql):
+        elif source := _FROM.search(sql):
+            if self._expects_new_snapshot and self._has_locked and source[1] in self._updated:
+                return  # this usually reloads the updated row, and sees the branch's own change
             if self._expects_new_snapshot and self._has_locked:
                 _warn(_OLD_SNAPSHOT_WARNING)
             self._has_snapshot, self._expects_new_snapshot = self._keeps_snapshot, False

@@ -115,9 +115,11 @@ class _SyncLink:
             cursor.execute(statement)
             return cursor.fetchall() if cursor.description else ()
 
-    def send_after(self, first: Coroutine[Any, Any, None], send: Callable[[], Any]) -> Any:
-        run_now(first)
-        return send()
+    async def call(self, function: Callable[[], Any]) -> Any:
+        return function()
+
+    def as_driver_call(self, work: Coroutine[Any, Any, Any]) -> Any:
+        return run_now(work)
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251  # there is no event loop

@@ -54,6 +54,18 @@ class TestMariaDb(ApplicationContract):
                 await connection.cursor().execute(statement)
         assert await bank.balance("ann") == 90
 
+    async def test_the_statement_cache_does_not_hide_a_rollback(self, bank: MariaDbBank, client: Client) -> None:
+        await bank.other.run(WITHDRAW)
+        async with bank.pool() as pool, pool.acquire() as connection:
+            connection._stmt_cache_size = 8
+            with pytest.raises(TransactionAborted, match="tried to run ROLLBACK"):
+                async with client.transaction() as tx, tx.enlist("bank", connection):
+                    await connection.cursor().execute("CALL withdraw(%s)", (60,))
+                    for statement in ("SAVEPOINT a", "ROLLBACK TO a"):
+                        await connection.cursor().execute(statement)
+            assert connection._stmt_cache_size == 8
+        assert await bank.balance("ann") == 100
+
     async def test_the_statements_in_the_document_are_what_the_participant_looks_for(self, bank: MariaDbBank) -> None:
         """For other languages: docs/PARTICIPANT_API.md, with the names that stand there put into ours."""
         (sql,) = re.findall(r"^```sql\n(SELECT DATABASE.*?)^```$", DOCUMENT.read_text(), re.MULTILINE | re.DOTALL)

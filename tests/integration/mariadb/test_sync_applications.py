@@ -248,6 +248,15 @@ def test_an_undone_call_does_not_hide_a_later_rollback(bank, source):
     assert bank.balances() == UNTOUCHED
 
 
+def test_a_failed_rollback_to_a_savepoint_undoes_nothing(bank, dial, errors):
+    with pytest.raises(TransactionAborted, match="tried to run ROLLBACK"), bank.enlisted(dial()) as given:
+        for statement in ("SAVEPOINT a", "CALL withdraw(60)", "RELEASE SAVEPOINT a"):
+            run(given, statement)
+        with pytest.raises(errors, match="does not exist"):
+            run(given, "ROLLBACK TO a")
+    assert bank.balances() == UNTOUCHED
+
+
 def test_a_later_savepoint_does_not_hide_an_ignored_rollback(bank, engine):
     with pytest.raises(TransactionAborted, match="tried to run ROLLBACK"), bank.enlisted(engine) as session:
         run(session, "CALL withdraw(60)")
