@@ -15,7 +15,8 @@ _log = logging.getLogger(__name__)
 FOR_UPDATE: Final = re.compile(r"\bFOR\s+UPDATE\b", re.IGNORECASE)
 _SHARED: Final = re.compile(r"\b(?:LOCK\s+IN\s+SHARE\s+MODE|FOR\s+SHARE)\b", re.IGNORECASE)
 _QUOTED: Final = re.compile(r"'(?:[^'\\]|\\.|'')*'|\"(?:[^\"\\]|\\.|\"\")*\"|`[^`]*`", re.DOTALL)
-_COMMENT: Final = re.compile(r"/\*.*?\*/|--\s[^\n]*", re.DOTALL)
+_COMMENT: Final = re.compile(r"/\*.*?(?:\*/|\Z)|--\s[^\n]*", re.DOTALL)
+"""Also matches an unclosed comment. Otherwise, a string with many `/*` in it would take quadratic time."""
 _FROM: Final = re.compile(r"\bFROM\b\s*(\S*)", re.IGNORECASE)
 _START: Final = re.compile(
     r"(?:[\s(]|/\*.*?\*/|--[^\n]*\n)*+(SELECT|WITH|SAVEPOINT|UPDATE)\b", re.IGNORECASE | re.DOTALL
@@ -66,9 +67,9 @@ class LockingReadWatch:
         elif FOR_UPDATE.search(sql):
             self._has_locked = True
         elif source := _FROM.search(sql):
-            if self._expects_new_snapshot and self._has_locked and source[1] in self._updated:
-                return  # this usually reloads the updated row, and sees the branch's own change
             if self._expects_new_snapshot and self._has_locked:
+                if source[1] in self._updated:
+                    return  # this usually reloads the updated row, and sees the branch's own change
                 _warn(_OLD_SNAPSHOT_WARNING)
             self._has_snapshot, self._expects_new_snapshot = self._keeps_snapshot, False
 
