@@ -549,7 +549,7 @@ VARIANTS: Mapping[str, Variant] = {
     "a bank keeps the change": Variant(classes=Classes(bank=KeepsHalf), caught_by=("sums",)),
     "a bank loses commits": Variant(classes=Classes(bank=LosesMarks), caught_by=("atomicity",)),
     "a bank breaks": Variant(
-        classes=Classes(bank=Breaks), caught_by=("defect",), says="its resource manager failed [KeyError("
+        classes=Classes(bank=Breaks), caught_by=("defect",), says="the resource manager failed [KeyError("
     ),
     "aborts are dear": Variant(
         classes=Classes(node=_node(_driver_type=SendsEveryAbort), manager=LooksBeforeItBuries),
