@@ -22,7 +22,7 @@ from .calls.running import OutsideWrites
 from .calls.thread_pool import ThreadPool
 from .calls.validate_call import SecondValidation, configuration_of, has_validate_call
 from .calls.wrappers import has_only_decorators_of, hints_of, signature_of
-from .events.aliases import AliasPath, aliases_of, expecting_aliases, field_values, keyword_of
+from .events.aliases import AliasPath, aliases_of, by_keyword, expecting_aliases, field_values, keyword_of
 from .events.event import EventKey
 from .events.payload import data_of
 
@@ -153,12 +153,10 @@ class RegisteredFunction:
         self.keywords: dict[str, str] = {}
         """For a handler with aliases and `validate_call`: the keyword that the decorator expects for each parameter."""
         if self.aliases and (config := configuration_of(function)) is not None:
-            keywords = {
+            self.keywords = {
                 each.name: keyword_of(each.name, hints[each.name], each.default, config, self.kinds)
                 for each in parameters
             }
-            if len(set(keywords.values())) == len(keywords):  # otherwise one argument would overwrite another
-                self.keywords = keywords
 
     @property
     def reserves(self) -> bool:
@@ -186,7 +184,7 @@ class RegisteredFunction:
             if name not in arguments and self.second_validation is None:  # `validate_call` applies them itself
                 arguments[name] = self.default(name)
         if self.keywords:
-            arguments = {self.keywords[name]: value for name, value in arguments.items()}
+            arguments = by_keyword(arguments, self.keywords)
         writes = self.outside_writes(refusable=refusable)
         check = self._check_result if self.result_types or self.declared_result is not Any else None
         return Call(self.name, lambda target: self.function(target, **arguments), writes, check, self.placement)

@@ -5,6 +5,7 @@ Handlers ignore unknown fields, so an ignored alias would silently replace the e
 
 import typing
 import warnings
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeAlias
@@ -29,6 +30,21 @@ def keyword_of(name: str, hint: Any, default: Any, config: Mapping[str, Any], na
         return name
     accepts_name = config.get("validate_by_name") or config.get("populate_by_name")
     return name if accepts_name and not any(each in names for each in keywords) else keywords[0]
+
+
+def by_keyword(arguments: Mapping[str, Any], keywords: Mapping[str, str]) -> dict[str, Any]:
+    """Renames `arguments` for `validate_call`. keywords: the result of `keyword_of` for each parameter."""
+    uses = Counter(keywords.values())
+    renamed = {}
+    for name, value in arguments.items():
+        keyword = keywords[name]
+        if keyword == name or uses[keyword] == 1:
+            renamed[keyword] = value
+        elif keywords.get(keyword) == keyword and keyword in arguments:
+            continue  # the alias names another parameter, and Pydantic passes that argument to both
+        else:
+            return dict(arguments)  # one renamed argument would overwrite another
+    return renamed
 
 
 def _aliases_in(members: Iterable[Any], default: Any) -> list[AliasPath]:

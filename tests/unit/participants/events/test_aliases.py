@@ -102,3 +102,12 @@ def test_an_alias_inside_an_optional_annotation_counts():
         return quantity
 
     assert delivered(handler, {"qty": 5}) == delivered(validate_call(handler), {"qty": 5}) == 5
+
+
+@pytest.mark.parametrize("config", CONFIGS)
+@pytest.mark.parametrize("data", [{"total": 5, "qty": 2}, {"total": 5}, {}])
+def test_two_parameters_can_receive_one_field_under_validate_call(config, data):
+    def handler(branch, total: int = 0, due: int = Field(1, alias="total"), quantity: int = Field(1, alias="qty")):
+        return total, due, quantity
+
+    assert delivered(validate_call(handler, config=config), data) == validate_call(handler)(None, **data)
