@@ -16,6 +16,7 @@ invalid one with `InvalidRequest` before anything starts.
 import logging
 import re
 from collections.abc import ItemsView, Iterable, Iterator
+from datetime import timedelta
 from typing import Any, Final, Generic, NoReturn, TypeVar, cast, overload
 
 from ..reading.annotations import bare_types, fields_in, hint_of_part, omits_default
@@ -251,8 +252,10 @@ class Saga:
         """Add a step that starts after the decision to commit, and is retried until it succeeds."""
         return self._add("retry", name, after, participant=participant, payload=payload)
 
-    def wait(self, for_s: float, *, name: str | None = None, after: After = None) -> Step:
-        """Add a delay of `for_s` seconds."""
+    def wait(self, for_s: float | timedelta, *, name: str | None = None, after: After = None) -> Step:
+        """Add a delay of `for_s`, which is a number of seconds or a `timedelta`."""
+        if isinstance(for_s, timedelta):
+            for_s = for_s.total_seconds()
         return self._add("wait", name, after, for_s=for_s)
 
     def to_json(self) -> list[dict[str, Any]]:

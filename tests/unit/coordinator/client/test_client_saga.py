@@ -4,6 +4,7 @@ import copy
 import json
 import pickle
 from dataclasses import make_dataclass
+from datetime import timedelta
 from decimal import Decimal
 
 import pytest
@@ -21,6 +22,12 @@ DAY_S = 86_400
 def sent(plan):
     """The branches as a node reads them."""
     return json_value(json_of(plan.to_json()))
+
+
+def test_a_delay_can_be_a_timedelta():
+    plan = Saga()
+    plan.wait(timedelta(days=1, milliseconds=500))
+    assert sent(plan)[0]["for_s"] == DAY_S + 0.5
 
 
 def test_a_plan_is_sent_as_documented():
