@@ -1300,3 +1300,34 @@ async def test_an_atomic_block_cannot_silently_drop_another_tasks_hook(box):
 
     for function in (coroutine, plain):
         assert (await box.step(function)).reason.startswith("work_discarded")
+
+
+# ------------------------------------------------------------------------------------------------- stored procedures
+
+SELL_AND_ROLL_BACK = """
+CREATE PROCEDURE IF NOT EXISTS sell_and_roll_back() BEGIN
+  DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END;
+  UPDATE orm_shop_show SET free = free - 1;
+  ROLLBACK;
+END
+"""
+
+
+@on("mariadb", "mysql")
+@pytest.mark.parametrize("is_undone", [False, True])
+async def test_two_phase_work_that_a_procedure_tried_to_roll_back_is_not_committed(box, is_undone):
+    box.database.call(lambda: connections[box.alias].cursor().execute(SELL_AND_ROLL_BACK))
+
+    def book(branch) -> None:
+        with transaction.atomic(box.alias), connections[box.alias].cursor() as cursor:
+            cursor.execute("CALL sell_and_roll_back()")
+            transaction.set_rollback(is_undone, box.alias)
+        box.tickets.create(show_id=1, order="a")
+
+    box.operation(book)
+    gid = box.gid()
+    answer = await box.send(Prepare, gid, book)
+    if isinstance(answer, Prepared):
+        await box.send(Commit, gid)
+    assert (box.orders(), box.free()) == (["a"] if is_undone else [], [5, 5])
+    assert is_undone or "tried to run ROLLBACK" in answer.reason
