@@ -18,7 +18,7 @@ _LINES_PER_INTERVAL: Final = 20
 _WORK: Final[Mapping[type[Request], str]] = {
     Commit: "the confirm of branch",
     Abort: "the cancel of branch",
-    Do: "the step or event handler",
+    Do: "the operation or event handler in step",
     Undo: "the compensation of step",
 }
 
@@ -47,4 +47,4 @@ class RetryLog:
         self._logged.add(failed)
         is_last = len(self._logged) == _LINES_PER_INTERVAL
         note = f" (further failures are not logged for up to {_INTERVAL_S:g} s)" if is_last else ""
-        _log.warning("%s %s of %s failed and will be retried: %r%s", *failed, answer.reason, note)
+        _log.warning("%s %r of %s failed and will be retried: %r%s", *failed, answer.reason, note)

@@ -26,7 +26,7 @@ async def test_a_repeated_failure_is_logged_once_with_its_gid(call, work, caplog
         await told(say(intake, call, 7))
     (line,) = caplog.messages
     assert work in line
-    assert line.endswith("b of shop-1-7 failed and will be retried: 'constraint: ticket_pkey'")
+    assert line.endswith("'b' of shop-1-7 failed and will be retried: 'constraint: ticket_pkey'")
 
 
 @pytest.mark.parametrize("reason", [None, "locked", "locked: by shop-1-1", "operation_failed"])
