@@ -42,7 +42,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from outlast.coordinator.config import ConfigError
 from outlast.coordinator.protocol.messages import MAX_CLUSTER_NAME
 from outlast.coordinator.reading.names import MAX_NAME, fault_of, valid_name
-from outlast.coordinator.tls import check_dates, check_key, read_certificates, urn
+from outlast.coordinator.tls import check_dates, check_key, hosts_of, read_certificates, urn
 
 from .atomic_files import place
 
@@ -244,6 +244,14 @@ def check_room(folder: Path, wanted: Sequence[Wanted], *, renew: bool) -> None:
     if there and not renew:
         listed = ", ".join(map(str, there))
         raise CertificateTrouble(f"{listed} would be overwritten; nothing was created. Use --renew to replace them")
+
+
+def existing_hosts(folder: Path, wanted: Wanted) -> list[str]:
+    """The hosts of the certificate that `wanted` would replace, if there is a readable one."""
+    try:
+        return hosts_of(read_certificates(folder / f"{wanted.kind.file(wanted.name)}.pem", wanted.name)[0])
+    except (ConfigError, ValueError):
+        return []  # renewal is also the way to replace a damaged file
 
 
 def make_secret(path: Path) -> bool:

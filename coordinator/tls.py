@@ -104,6 +104,12 @@ def covers_host(certificate: x509.Certificate, host: str) -> bool:
     return False
 
 
+def hosts_of(certificate: x509.Certificate) -> list[str]:
+    """The host names and addresses in a certificate. Raises ValueError for one that cannot be read."""
+    names = _alternative_names(certificate) or ()
+    return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
+
+
 def _alternative_names(certificate: x509.Certificate) -> x509.SubjectAlternativeName | None:
     try:
         return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value

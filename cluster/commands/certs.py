@@ -10,10 +10,20 @@ from typing import Final
 from outlast.coordinator.callers import Role
 from outlast.coordinator.credentials import participant_token_path
 from outlast.coordinator.reading.addresses import joined
+from outlast.coordinator.tls import covers_host, read_certificates
 from outlast.participants.cli.argument_types import a_path
 
 from ..caller_files import CALLERS_FILE, CallersEdit, MadeCaller, WantedCaller
-from ..certificates import Authority, CertificateKind, CertificateTrouble, Wanted, check_room, make_file, make_secret
+from ..certificates import (
+    Authority,
+    CertificateKind,
+    CertificateTrouble,
+    Wanted,
+    check_room,
+    existing_hosts,
+    make_file,
+    make_secret,
+)
 from .options import a_count, add_json, show_examples
 from .terminal import FAILED, OK, complain, print_json
 
@@ -203,7 +213,10 @@ def _issue(
         raise CertificateTrouble(
             f"{folder} contains the CA of cluster {authority.cluster}, not {arguments.cluster}; use another directory"
         )
+    old_hosts = [existing_hosts(folder, each) for each in wanted]
     files = authority.issue(wanted, days=arguments.days, renew=arguments.renew)
+    for file, hosts in zip(files, old_hosts, strict=True):
+        _warn_of_dropped_hosts(file, hosts)
     if makes:
         nodes = [_wanted(CertificateKind.NODE, text) for text in arguments.node]
         _write_settings(folder / "node.toml", authority.cluster, nodes, has_roles=has_roles)
@@ -247,6 +260,17 @@ def _warn_of_shared_addresses(nodes: Sequence[Wanted]) -> None:
         complain(
             f"warning: these nodes have the same address as another node: {', '.join(names)}. Before you start them, "
             "give each one its own host or its own ports in node.toml",
+            OK,
+        )
+
+
+def _warn_of_dropped_hosts(file: Path, old_hosts: Sequence[str]) -> None:
+    """Not an error, because a node that has moved no longer needs its old address."""
+    (certificate,) = read_certificates(file, file.name)
+    if dropped := [host for host in old_hosts if not covers_host(certificate, host)]:
+        complain(
+            f"warning: {file.name} is no longer valid for these hosts: {', '.join(dropped)}. If they are still in use, "
+            "renew the certificate again, and list all of its hosts",
             OK,
         )
 

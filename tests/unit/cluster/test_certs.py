@@ -196,6 +196,24 @@ def test_the_command_warns_of_nodes_with_the_same_address(capsys, tmp_path, host
     assert ("the same address as another node: n1, n2" in capsys.readouterr().err) == warns
 
 
+@pytest.mark.parametrize("option", ["--add-node", "--participant"])
+@pytest.mark.parametrize(
+    ("hosts", "dropped"), [("host2", "proxy.example.com, ::1"), ("HOST2,*.example.com,[0::1]", None)]
+)
+def test_renewal_warns_of_hosts_that_it_drops(capsys, tmp_path, option, hosts, dropped):
+    run(capsys, tmp_path, "--cluster", "shop", "--node", "n1=host1", option, "n2=host2,proxy.example.com,::1")
+    assert main(["certs", str(tmp_path), option, f"n2={hosts}", "--renew"]) == 0
+    warning = capsys.readouterr().err
+    assert f"no longer valid for these hosts: {dropped}." in warning if dropped else warning == ""
+
+
+def test_renewal_replaces_a_damaged_certificate(capsys, tmp_path):
+    run(capsys, tmp_path, "--cluster", "shop", "--node", "n1=host1")
+    (tmp_path / "n1.pem").write_text("damaged")
+    run(capsys, tmp_path, "--node", "n1=host1", "--renew")
+    assert "CN=n1" in parsed(tmp_path / "n1.pem").subject.rfc4514_string()
+
+
 def test_the_command_writes_one_configuration_for_all_nodes(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
