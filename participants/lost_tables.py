@@ -53,8 +53,8 @@ def report_created(tables: Iterable[str], existing: Collection[str]) -> None:
             created.append(table)
     if created and any(not name.startswith(("outlast_", "sqlite_")) for name in existing):
         _log.info(
-            "created %s %s, which is expected on the first start or after an upgrade. Otherwise, someone has dropped"
-            " a table, and its records are lost",
+            "created %s %s, which is expected on the first start or after an upgrade. If such a table existed before,"
+            " someone has dropped it, and its records are lost",
             "table" if len(created) == 1 else "tables",
             ", ".join(created),
         )

@@ -10,6 +10,9 @@
 | `dbapi.py` | a DB-API connection on a branch, for SQLAlchemy and Django |
 | `for_update.py` | locks the rows that an ORM selects for update |
 | `numpy_values.py` | notices NumPy numbers that SQLite would store as BLOBs |
+| `generated_ids.py` | handles the rowids and AUTOINCREMENT numbers that a changeset does not record |
+| `triggers.py` | warns about triggers that cannot do their job in a two-phase commit |
+| `sql_text.py` | patterns for examining statements |
 | `watchdog.py` | takes the database away from an operation that does not return |
 | `step_runner.py` | runs and compensates saga steps |
 | `replay.py` | applies recorded changes |

@@ -25,6 +25,7 @@ from .numpy_values import adapt_numpy_values
 from .outbox import PUBLISH
 from .savepoints import Savepoints
 from .schema import GUARD_MESSAGE, Table, Value, as_stored, quoted
+from .sql_text import code_of
 from .watchdog import Watchdog
 
 if TYPE_CHECKING:
@@ -37,8 +38,6 @@ _log = logging.getLogger(__name__)
 _SETS_SEQUENCE: Final = re.compile(
     r"\b(?:UPDATE(?:\s+OR\s+\w+)?|INTO|DELETE\s+FROM)\W+(?:main\W+)?sqlite_sequence\b", re.IGNORECASE
 )
-_NOT_CODE: Final = re.compile(r"'[^']*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
-"""Comments and string literals."""
 
 _NOTHING: Final = re.compile(r"(?>[\s;]+|--[^\n]*|/\*.*?(?:\*/|\Z))*+", re.DOTALL)
 """Matches SQL that contains no statement, such as comments, of which the last may be unterminated.
@@ -91,6 +90,7 @@ class SqliteBranch:
         "_watchdog",
         "blocked",
         "branch",
+        "executed",
         "gid",
         "has_set_sequence",
         "is_shared",
@@ -122,6 +122,8 @@ class SqliteBranch:
         self._savepoints: Savepoints | None = None
         self.statement: _Statement = ("", ())
         """The most recent statement."""
+        self.executed: list[str] = []
+        """The statements that have run without an error."""
         self.blocked: Blocked | None = None
         """The refusal for a statement that met a locked row and has not succeeded since."""
         self.has_set_sequence = False
@@ -176,7 +178,8 @@ class SqliteBranch:
 
     def note_success(self, sql: str) -> None:
         """For cursors: records that `sql` has run without an error."""
-        if "sqlite_sequence" in sql.lower() and _SETS_SEQUENCE.search(_NOT_CODE.sub(" ", sql)) and self._db.changes():
+        self.executed.append(sql)
+        if "sqlite_sequence" in sql.lower() and _SETS_SEQUENCE.search(code_of(sql)) and self._db.changes():
             self.has_set_sequence = True
         if self.blocked is not None and self.blocked.statement[0] == sql:
             # An operation may try another row instead, such as the next free seat. That looks the same as a loop that
@@ -343,8 +346,8 @@ class SqliteBranch:
                 pass  # the operation closed it, and got an error if statements were left
             except apsw.ExecTraceAbort:
                 raise Refuse(
-                    "not_allowed: some statements did not run: statements after one that returns rows run only once "
-                    "all of those rows are read; execute them one by one"
+                    "not_allowed: some statements did not run: the script stopped at a statement whose rows were not "
+                    "all read. Call branch.execute for each statement"
                 ) from None
         for cursor in self._cursors:
             try:

@@ -11,7 +11,7 @@ places, which must agree: in Python by `Key.text`, and in the guard triggers by 
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import apsw
@@ -122,6 +122,8 @@ class Table:
     columns: tuple[str, ...]
     keys: tuple[Key, ...]
     references: tuple[SqliteForeignKey, ...] = ()
+    has_hidden_rowid: bool = False
+    """Whether its rows have a rowid in addition to their primary key."""
 
     def guards(self) -> Mapping[str, str]:
         """Triggers that keep other connections from changing locked rows: name to SQL."""
@@ -190,7 +192,7 @@ def read_tables(db: apsw.Connection) -> tuple[dict[str, Table], dict[str, str]]:
         if isinstance(references, str):
             unfit[key] = references
         else:
-            fit[key] = Table(name=table.name, columns=table.columns, keys=table.keys, references=references)
+            fit[key] = replace(table, references=references)
     return fit, unfit
 
 
@@ -245,9 +247,10 @@ def _read_table(db: apsw.Connection, name: str, without_rowid: bool) -> Table | 
         keys.append(Key(table=name, name=PRIMARY, columns=own, column_names=(columns[own[0]],), collations=("BINARY",)))
     elif nullable and not without_rowid:
         names = ", ".join(columns[position] for position in sorted(nullable))
-        return f"allows NULL in its primary key ({names}): declare NOT NULL, INTEGER PRIMARY KEY or WITHOUT ROWID"
+        return f"allows NULL in its primary key ({names}): rebuild the table, and declare the key NOT NULL"
     keys.sort(key=lambda key: key.name != PRIMARY)
-    return Table(name=name, columns=tuple(columns), keys=tuple(keys))
+    has_hidden_rowid = not (aliases_rowid or without_rowid)
+    return Table(name=name, columns=tuple(columns), keys=tuple(keys), has_hidden_rowid=has_hidden_rowid)
 
 
 def _read_references(
@@ -264,7 +267,7 @@ def _read_references(
     for parts in found.values():
         parent = tables.get(parts[0][0].lower())
         if parent is None:
-            return f"references {parts[0][0]}, which is missing or unsupported"
+            return f"references {parts[0][0]}, which is missing or unsupported: fix that table first"
         children = [positions[child.lower()] for _, child, _ in parts]
         if parts[0][2] is None:
             named = [name.lower() for name in parent.keys[0].column_names]

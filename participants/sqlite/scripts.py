@@ -10,6 +10,7 @@ import apsw
 
 from . import outbox
 from .schema import OWN_PREFIX
+from .sql_text import INSERT_INTO, tokens_of, unquoted
 
 _log = logging.getLogger(__name__)
 
@@ -31,6 +32,7 @@ IN_ANY_ORDER: Final = re.compile(
 
 _DEFINITION: Final = re.compile(r"(?:CREATE|ALTER|DROP|PRAGMA\s+legacy_alter_table)\b", re.IGNORECASE)
 _REMOVAL: Final = re.compile(r"DROP\b|ALTER\b.*\bRENAME\s+TO\b", re.IGNORECASE | re.DOTALL)
+_INSERT: Final = re.compile(rf"(?:INSERT(?:\s+OR\s+\w+)?|REPLACE)\s+{INSERT_INTO}", re.IGNORECASE)
 
 _LAST_OBJECTS: Final = (
     "SELECT (SELECT ifnull(max(rowid), 0) FROM sqlite_schema), (SELECT ifnull(max(rowid), 0) FROM sqlite_temp_schema)"
@@ -40,6 +42,12 @@ _OBJECTS_AFTER: Final = (
     " UNION ALL SELECT name, tbl_name FROM sqlite_temp_schema WHERE rowid > ?"
 )
 
+_Objects = dict[tuple[str, str], list[str]]
+"""A schema's objects by type and name: a table's columns, or the tokens of any other object's definition.
+
+A table's definition cannot be compared, because a migration rarely produces the same text as the script.
+"""
+
 
 def run_first(db: apsw.Connection, script: str) -> None:
     """Runs a script that initializes a new database. If there are tables already, only creates missing objects."""
@@ -47,12 +55,25 @@ def run_first(db: apsw.Connection, script: str) -> None:
     if db.execute(find, (len(OWN_PREFIX), OWN_PREFIX)).get is None:
         run_script(db, script)
         return
-    definitions = [(line, statement) for line, statement in _statements(script) if _DEFINITION.match(statement)]
-    if any(_REMOVAL.match(statement) for _, statement in definitions):
-        definitions = _surviving(definitions)
+    definitions, filled = [], set()
+    for line, statement in _statements(script):
+        if _DEFINITION.match(statement):
+            definitions.append((line, statement))
+        elif insert := _INSERT.match(statement):
+            filled.add(unquoted(insert["table"]).lower())
+    if not definitions:
+        return
+    definitions, wanted = _dry_run(definitions)
+    existing = _objects_in(db)
     for line, statement in definitions:
         if statement[:6].upper() == "CREATE":
             _run(db, line, statement, may_exist=True)
+    if differences := list(_differences(wanted, existing, _objects_in(db), filled)):
+        _log.warning(
+            "the database differs from its schema script: %s. In an existing database, the script only creates missing "
+            "objects. Apply any other change with a migration",
+            "; ".join(differences),
+        )
 
 
 def run_script(db: apsw.Connection, script: str) -> None:
@@ -61,8 +82,12 @@ def run_script(db: apsw.Connection, script: str) -> None:
         _run(db, line, statement)
 
 
-def _surviving(definitions: list[tuple[int, str]]) -> list[tuple[int, str]]:
-    """The statements whose objects exist at the end of a script, so that dropped or renamed ones do not come back."""
+def _dry_run(definitions: list[tuple[int, str]]) -> tuple[list[tuple[int, str]], _Objects]:
+    """Runs `definitions` on an empty database. Returns the statements to apply, and the resulting objects.
+
+    The statements omit objects that the script later drops or renames, so that those objects do not come back.
+    """
+    has_removals = any(_REMOVAL.match(statement) for _, statement in definitions)
     creators: dict[tuple[object, ...], int] = {}
     with closing(apsw.Connection(":memory:")) as scratch:
         scratch.execute(outbox.SCHEMA)  # a trigger may publish events
@@ -70,16 +95,45 @@ def _surviving(definitions: list[tuple[int, str]]) -> list[tuple[int, str]]:
             before = scratch.execute(_LAST_OBJECTS).get
             try:
                 _run(scratch, line, statement, may_exist=True)
-            except apsw.Error as error:
-                _log.warning(
-                    "the schema script fails on an empty database, so objects that it drops may be recreated: %s", error
+            except apsw.Error as error:  # for example, the script indexes a table that another program has created
+                _log.log(
+                    logging.WARNING if has_removals else logging.DEBUG,
+                    "the schema script fails on an empty database, so objects that it drops may be recreated: %s",
+                    error,
                 )
-                return definitions
+                return definitions, {}
             # Any further new objects are SQLite's own, such as `sqlite_sequence`.
             if created := scratch.execute(_OBJECTS_AFTER, before).fetchall():
                 creators[created[0]] = position
         left = {creators.get(each) for each in scratch.execute(_OBJECTS_AFTER, (0, 0))}
-    return [definition for position, definition in enumerate(definitions) if position in left]
+        surviving = [definition for position, definition in enumerate(definitions) if position in left]
+        return surviving if has_removals else definitions, _objects_in(scratch)
+
+
+def _objects_in(db: apsw.Connection) -> _Objects:
+    objects = {}
+    for kind, name, sql in db.execute("SELECT type, name, sql FROM sqlite_schema WHERE sql IS NOT NULL"):
+        if name.startswith(("sqlite_", OWN_PREFIX)) or sql.startswith("CREATE VIRTUAL"):  # its module may be missing
+            continue
+        if kind == "table":
+            columns = db.execute("SELECT name FROM pragma_table_xinfo(?, 'main')", (name,))
+            objects[kind, name.lower()] = [column.lower() for (column,) in columns]
+        else:
+            objects[kind, name.lower()] = tokens_of(sql)
+    return objects
+
+
+def _differences(wanted: _Objects, before: _Objects, after: _Objects, filled: set[str]) -> Iterator[str]:
+    """Describes the parts of a script that were not applied. filled: the tables into which the script inserts rows."""
+    for (kind, name), actual in after.items():
+        expected = wanted.get((kind, name), actual)
+        if kind != "table":
+            if expected != actual:
+                yield f"{kind} {name} has a different definition"
+        elif name in filled and (kind, name) not in before:
+            yield f"table {name} was created without the rows that the script inserts"
+        elif missing := [column for column in expected if column not in actual]:
+            yield f"table {name} has no column {' or '.join(missing)}"
 
 
 def _statements(script: str) -> Iterator[tuple[int, str]]:

@@ -214,6 +214,7 @@ class Store:
             if there.get(name) != sql:
                 self._db.execute(sql)
         self._worker.tables, self._worker.unfit = tables, unfit
+        self._worker.triggers.note_schema(tables)
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:

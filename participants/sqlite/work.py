@@ -24,10 +24,12 @@ from ..manager import BranchId
 from ..operations import After, Operations, Refuse, outcome_of, refusal_of, result_of
 from ..settings import DatabaseSettingsError
 from .branch import OPERATION_FLAGS, Blocked, SqliteBranch, locked_table
+from .generated_ids import counters_after, report_unstable_rowids, reserve_numbers
 from .locks import LockConflict, Locks, WantedLocks
 from .replay import STORAGE_ERRORS, lost_change, replay, replaying, with_deletes_first
 from .savepoints import PREFIX
 from .schema import OWN_PREFIX, Table
+from .triggers import TriggerWatch
 from .watchdog import Watchdog
 
 _log = logging.getLogger(__name__)
@@ -132,6 +134,7 @@ class Worker:
         self._db, self._operations, self._locks, self._settings = db, operations, locks, settings
         self.tables: Mapping[str, Table] = {}
         self.unfit: Mapping[str, str] = {}
+        self.triggers = TriggerWatch(db, locks)
         self._working = False
         self._ends = self._checked = 0.0
         self.watchdog = Watchdog(max(settings.work_within_s, settings.operation_within_s))
@@ -159,6 +162,7 @@ class Worker:
         except Refuse as refusal:
             reason, retryable = refusal.reason, refusal.retryable
             return Refused(gid=message.gid, branch=message.branch, reason=reason, retryable=retryable), None
+        self.triggers.note_prepared(wanted)
         after_decision(BranchId(message.gid, message.branch), hooks.due)
         return Prepared(gid=message.gid, branch=message.branch, result=result), Effects(changes, wanted)
 
@@ -184,10 +188,13 @@ class Worker:
                     "insert a row with the ID that you want"
                 )
             changes = session.changeset()
+            counters = counters_after(self._db, branch.executed)
         finally:
             session.close()
             if self._db.in_transaction:
                 self._db.execute("ROLLBACK TO outlast_work; RELEASE outlast_work")
+        reserve_numbers(self._db, counters, changes)
+        report_unstable_rowids(branch.executed, self.tables)
         return result, changes, wanted
 
     def _result(self, branch: SqliteBranch, payload: bytes) -> bytes | None:
@@ -373,7 +380,7 @@ class Worker:
     # --------------------------------------------------------------------------------------------- SQLite calls these
 
     def _authorize(
-        self, action: int, first: str | None, second: str | None, database: str | None, _trigger: str | None
+        self, action: int, first: str | None, second: str | None, database: str | None, trigger: str | None
     ) -> int:
         if not self._working or action in _READS:
             return apsw.SQLITE_OK
@@ -385,6 +392,8 @@ class Worker:
             why = self._why_not(first, database)
             if why is None:
                 return apsw.SQLITE_OK
+            if trigger is not None:
+                why += f" (trigger {trigger} writes to it)"
         else:
             name = str(apsw.mapping_authorizer_function[action]).removeprefix("SQLITE_").lower().replace("_", " ")
             why = f"{name}: an operation may only read and change rows"

@@ -7,7 +7,7 @@ import pytest
 
 from outlast import Operations
 from outlast.coordinator.protocol.messages import Contradicted, Prepared
-from outlast.participants.sqlite import work
+from outlast.participants.sqlite import generated_ids, work
 from outlast.participants.sqlite.schema import as_stored, read_tables
 from outlast.participants.sqlite.scripts import run_first
 from outlast.testing import trial
@@ -148,3 +148,99 @@ def test_a_cursor_attribute_of_sqlite3_names_a_query_that_works(tmp_path, attrib
 
     with trial(tmp_path / "seats.db", operations, first_schema=CLAUSES) as tried:
         assert tried.run({"op": "add_seats"}) == expected
+
+
+NUMBERS = "CREATE TABLE IF NOT EXISTS Numbers(note, id INTEGER PRIMARY KEY AUTOINCREMENT)"
+NEXT_NUMBER = "INSERT INTO numbers DEFAULT VALUES"
+LAST_ROWID = "SELECT last_insert_rowid()"
+
+
+async def test_a_sequence_table_never_issues_a_number_twice(tmp_path, plain):
+    plain.execute(NUMBERS)
+    statements = (NEXT_NUMBER, "DELETE FROM numbers", LAST_ROWID)
+    async with started(tmp_path, NUMBERS) as bench:
+        for _ in range(3):
+            assert (await bench.prepare(*statements)).result == b"[[%d]]" % plain.execute(";".join(statements)).get
+            await bench.restart()
+
+
+async def test_an_abort_leaves_no_gap_if_the_branch_kept_its_numbered_row(tmp_path):
+    async with started(tmp_path, NUMBERS) as bench:
+        await bench.abort((await bench.prepare("DELETE FROM numbers", NEXT_NUMBER)).gid)
+        await bench.done(NEXT_NUMBER)
+        assert bench.rows("SELECT id FROM numbers") == [(1,)]
+
+
+@pytest.mark.parametrize(
+    ("statements", "has_alarm"),
+    [
+        (["INSERT INTO login VALUES ('a')", LAST_ROWID], True),
+        (["INSERT INTO main.[Login] VALUES ('a;'); INSERT INTO tag VALUES (7, last_insert_rowid())"], True),
+        (["INSERT INTO login VALUES ('a') RETURNING name, rowid"], True),
+        (["INSERT INTO login VALUES ('a')", "INSERT INTO seat VALUES (7, 7) RETURNING rowid", LAST_ROWID], False),
+        (["INSERT INTO seat VALUES (7, 7)", "INSERT INTO login VALUES (last_insert_rowid())"], False),
+        (["INSERT INTO login VALUES ('a')", "SELECT 'last_insert_rowid()'"], False),
+    ],
+)
+async def test_reading_a_rowid_that_the_commit_can_change_raises_an_alarm(tmp_path, caplog, statements, has_alarm):
+    generated_ids._raise_rowid_alarm.cache_clear()
+    async with started(tmp_path, CLAUSES) as bench:
+        assert isinstance(await bench.prepare(*statements), Prepared)
+    assert ("rowid of a new row in table login" in caplog.text) == has_alarm
+
+
+@pytest.mark.parametrize(
+    ("condition", "warnings"), [("(SELECT count(*) FROM seat) > 2", 1), ("NEW.v IS DISTINCT FROM NEW.id", 0)]
+)
+async def test_a_trigger_that_checks_other_rows_is_reported_once(tmp_path, caplog, condition, warnings):
+    trigger = f"CREATE TRIGGER capacity BEFORE INSERT ON SEAT BEGIN SELECT RAISE(ABORT, 'full') WHERE {condition}; END"
+    async with started(tmp_path, CLAUSES + trigger) as bench:
+        await bench.done("DELETE FROM tag")
+        assert "capacity" not in caplog.text
+        for seat in (3, 4):
+            assert isinstance(await bench.prepare(f"INSERT INTO seat VALUES ({seat}, {seat})"), Prepared)
+    assert caplog.text.count("trigger capacity on table seat appears to check other rows") == warnings
+
+
+async def test_a_trigger_that_misses_a_prepared_branch_is_reported(tmp_path, caplog):
+    async with started(tmp_path, CLAUSES) as bench:
+        vote = await bench.prepare("INSERT INTO seat VALUES (3, 3)")
+        for table in ("seat", "tag"):
+            bench.rows(f"CREATE TRIGGER copy_{table} AFTER INSERT ON {table} BEGIN DELETE FROM latest; END")
+        await bench.commit(vote.gid)
+    assert "trigger copy_seat was created while prepared branches" in caplog.text
+    assert "copy_tag" not in caplog.text
+
+
+async def test_a_refusal_names_the_trigger_that_writes_to_a_virtual_table(tmp_path):
+    schema = """
+        CREATE VIRTUAL TABLE search USING fts5(body);
+        CREATE TRIGGER sync AFTER INSERT ON seat BEGIN INSERT INTO search VALUES (NEW.v); END
+    """
+    async with started(tmp_path, CLAUSES + schema, left_alone=frozenset({"search"})) as bench:
+        assert "(trigger sync writes to it)" in (await bench.prepare("INSERT INTO seat VALUES (3, 3)")).reason
+
+
+PRICES = "CREATE TABLE t(v); CREATE INDEX by_v ON t(v); CREATE VIEW price AS SELECT 10; INSERT INTO t VALUES (1);"
+
+
+@pytest.mark.parametrize(
+    ("script", "difference"),
+    [
+        (PRICES + "DROP VIEW price; CREATE VIEW price AS SELECT 20", "view price has a different definition"),
+        (PRICES.replace("INDEX", "UNIQUE INDEX"), "index by_v has a different definition"),
+        (PRICES + "ALTER TABLE t ADD w", "table t has no column w"),
+        (PRICES + 'CREATE TABLE total(v); INSERT OR IGNORE INTO "Total" VALUES (0)', "table total was created without"),
+    ],
+)
+def test_a_change_to_the_script_that_is_not_applied_is_reported(plain, caplog, script, difference):
+    run_first(plain, PRICES)
+    run_first(plain, script)
+    (warning,) = caplog.messages
+    assert difference in warning
+
+
+def test_a_reformatted_script_and_a_migrated_table_are_not_reported(plain, caplog):
+    run_first(plain, PRICES + "ALTER TABLE t ADD w")
+    run_first(plain, PRICES.lower().replace("by_v on t(v)", 'IF NOT EXISTS "by_v"\nON t (v) /* why */'))
+    assert not caplog.messages
