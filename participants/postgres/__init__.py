@@ -17,6 +17,7 @@ branch              the object that an operation receives
 sync_branch         the object that a plain function receives in its thread
 savepoints          makes a branch's events follow its savepoints
 fractions           notices parameters that asyncpg would truncate
+advisory_locks      warns about advisory locks that do not last until the commit
 proxies             wraps the asyncpg objects that can set a savepoint
 sandbox             a transaction that is never committed, for tests
 application         an application's own asyncpg connection as a branch

@@ -26,7 +26,7 @@ from asyncpg.transaction import TransactionState
 
 from ..enlisted import Enlisted
 from .deadline import ANY_TIMEOUT_QUERY, TIMEOUTS_QUERY, limit_statements, no_timeouts
-from .errors import ENDED_IN_BLOCK, explain_missing_tables
+from .errors import ENDED_IN_BLOCK, READ_ONLY_BRANCH, explain_failed_prepare
 from .names import marker_statement, transaction_name
 from .pool import LOST
 
@@ -53,6 +53,9 @@ setting, so its source is `session` until the transaction ends. Its value does n
 so only the ambiguous case does it.
 """
 
+_ADOPT: Final = "SET outlast.branch TO ended; SET LOCAL outlast.branch TO open"
+"""Replaces `_BEGIN` in an open transaction. It is too late for `transaction_deferrable`, so `RESET ALL` aborts."""
+
 _REQUIRE_SAME_TRANSACTION: Final = (
     "SELECT (CASE WHEN CASE current_setting('outlast.branch', true) WHEN 'open' THEN true WHEN '' THEN"  # noqa: S608
     " (SELECT source = 'session' FROM pg_show_all_settings() WHERE name = 'transaction_deferrable')"
@@ -78,6 +81,11 @@ class Postgres:
         self._source = source
         self._schema = schema
         self._isolation = isolation
+        self._adopts = False
+
+    def adopt_open_transaction(self) -> None:
+        """For adapters: makes the branch continue the connection's transaction, which has the right isolation level."""
+        self._adopts = True
 
     async def outlast_begin(self, gid: str, branch: str) -> "PostgresWork":
         """Opens the branch's transaction. Raises ValueError for a name or a connection that cannot be used."""
@@ -95,7 +103,7 @@ class Postgres:
         pool = self._source if isinstance(self._source, asyncpg.Pool) else None
         if pool is None and self._source.is_closed():
             raise ValueError("the connection is closed; enlist an open connection, or a pool")
-        if pool is None and self._source.is_in_transaction():
+        if pool is None and self._source.is_in_transaction() and not self._adopts:
             raise ValueError("the connection is already in a transaction; enlist an idle connection, or a pool")
         connection = self._source if pool is None else await pool.acquire()
         transaction = connection.transaction(isolation=self._isolation)
@@ -103,7 +111,8 @@ class Postgres:
             timeouts_ms = await _timeouts_ms(connection, pool)
             level = f" ISOLATION LEVEL {self._isolation.replace('_', ' ')}" if self._isolation else ""
             limits = [] if left_s is None else limit_statements(timeouts_ms, left_s())
-            await connection.execute("; ".join([_BEGIN.format(level=level), *limits, *also]))
+            begin = _ADOPT if self._adopts else _BEGIN.format(level=level)
+            await connection.execute("; ".join([begin, *limits, *also]))
             # `transaction.start()` can only send BEGIN by itself. This is the state that it would leave behind.
             _unwrapped(connection)._top_xact = transaction  # noqa: SLF001
             transaction._state = TransactionState.STARTED  # noqa: SLF001
@@ -203,14 +212,11 @@ class PostgresWork(Enlisted):
         try:
             await self.connection.execute("; ".join([_REQUIRE_SAME_TRANSACTION, *self._deferred, self._statement]))
         except asyncpg.ReadOnlySQLTransactionError as error:
-            raise asyncpg.ReadOnlySQLTransactionError(
-                "the branch's transaction is read-only, but Outlast must insert a row into outlast_branches to prepare "
-                "it. Remove READ ONLY, or read on a connection that is not enlisted"
-            ) from error
+            raise asyncpg.ReadOnlySQLTransactionError(READ_ONLY_BRANCH) from error
         except asyncpg.PostgresError as error:
             if _ENDED in str(error):
                 raise _ended_early() from None
-            explain_missing_tables(error)
+            explain_failed_prepare(error)
             self._was_ended_by_prepare = self.is_connected and not self.connection.is_in_transaction()
             raise
         except BaseException:

@@ -11,6 +11,7 @@ from ..calls.sql_text import require_sql_text
 from ..calls.tracking import block, lend, statement
 from ..events.event import Publishes
 from ..manager import BranchId
+from .advisory_locks import report_session_lock
 from .fractions import check_fractions
 from .savepoints import SavepointBlock, Savepoints
 from .sync_branch import SyncPostgresBranch, collected
@@ -29,6 +30,7 @@ _COMES_FIRST: Final = re.compile(
 )
 _ISOLATION_LEVEL: Final = re.compile(r"read\s+(?:un)?committed|repeatable\s+read|serializable", re.IGNORECASE)
 _LOCK_TABLE: Final = re.compile(r'(?:^|;|\*/|\b(?:begin|then|else|loop)\s)\s*lock[\s"]', re.MULTILINE)
+_NOTIFY: Final = re.compile(r'^\s*notify[\s"]|;\s*notify[\s"]|\bpg_notify\s*\(')
 _CHANGED: Final = re.compile(r"(?:INSERT \d+|UPDATE|DELETE|MERGE|COPY) [1-9]")
 
 
@@ -52,6 +54,7 @@ class PostgresBranch(Publishes):
         "gid",
         "leaves",
         "locks",
+        "notifies",
         "wrote",
     )
 
@@ -66,6 +69,8 @@ class PostgresBranch(Publishes):
         """The branch may leave advisory locks, prepared statements or codecs, which outlive the transaction."""
         self.locks = False
         """The branch may hold an advisory lock or a table lock, neither of which gives it a transaction id."""
+        self.notifies = False
+        """The branch may have queued a notification, which gives it no transaction id either."""
         self._begin_again = begin_again
         self._unused = True
         """The operation has run no statement yet, except for the savepoints of its sessions."""
@@ -187,6 +192,9 @@ class PostgresBranch(Publishes):
         text = query.lower()
         if "advisory_lock" in text or "prepare " in text or "deallocate" in text:
             self.leaves = True
+            report_session_lock(text)
+        if "notify" in text and _NOTIFY.search(text):
+            self.notifies = True
         if "lock" in text and ("advisory_xact_lock" in text or _LOCK_TABLE.search(text)):
             self.locks = True
 

@@ -41,6 +41,11 @@ ENDED_IN_BLOCK: Final = (
 )
 """The message for an application that has ended an enlisted connection's transaction."""
 
+READ_ONLY_BRANCH: Final = (
+    "the branch's transaction is read-only, but Outlast must insert a row into outlast_branches to prepare it. Remove "
+    "READ ONLY, or read on a connection that is not enlisted"
+)
+
 _REASONS: Final[Mapping[str, tuple[str, bool]]] = {
     SERIALIZATION_FAILURE: ("serialization_failure", True),
     DEADLOCK: ("deadlock", True),
@@ -114,9 +119,16 @@ def lacks_own_table(error: Any) -> bool:
     return getattr(error, "sqlstate", None) == NO_SUCH_TABLE and names_own_table(str(error))
 
 
-def explain_missing_tables(error: BaseException) -> None:
-    """Adds advice to the driver's error if an application's branch did not find Outlast's tables."""
-    if lacks_own_table(error):
+def explain_failed_prepare(error: BaseException) -> None:
+    """Adds advice to the driver's error if an application's branch could not write to Outlast's tables."""
+    sqlstate = getattr(error, "sqlstate", None)
+    if sqlstate == ONLY_READS:
+        error.add_note(READ_ONLY_BRANCH)
+    elif sqlstate == NO_PRIVILEGE and names_own_table(str(error)):
+        error.add_note(
+            "The branch's current role needs SELECT and INSERT on outlast_branches, and SELECT on outlast_horizons"
+        )
+    elif lacks_own_table(error):
         error.add_note(
             "The participant creates Outlast's tables when it first starts. Check that it uses this database. If it "
             "runs with --db-schema, pass the same schema to `enlist`, as in schema='app'"

@@ -246,7 +246,8 @@ class Runner:
         connection.terminate()
         _log.error(
             "ALARM: the operation of %s ended the transaction in its database; its earlier changes may be "
-            "committed, whatever the decision: remove COMMIT, ROLLBACK and PREPARE TRANSACTION from the operation",
+            "committed, whatever the decision: remove COMMIT, ROLLBACK and PREPARE TRANSACTION from the operation. "
+            "RESET ALL or a change of application_name also causes this alarm, although neither commits anything",
             about,
         )
         raise Refuse(ENDED_BY_OPERATION)

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from ..sync_enlisted import OnDjango, OnSession, SyncEnlisted
 from .deadline import TIMEOUTS_QUERY, limit_statements
-from .errors import ENDED_IN_BLOCK, explain_missing_tables
+from .errors import ENDED_IN_BLOCK, explain_failed_prepare
 from .names import literal, marker_statement, session_name, transaction_name
 
 _log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ class SyncPostgres(SyncEnlisted):
         try:
             self._execute(f"{self._last}; BEGIN" if self._always_commits else self._last)
         except Exception as error:
-            explain_missing_tables(error)
+            explain_failed_prepare(error)
             raise
 
     def roll_back(self) -> None:

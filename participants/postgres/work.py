@@ -17,7 +17,8 @@ Two kinds of branches have no transaction id but must be prepared: one that has 
 which must last until the decision, and one that has written to a foreign table. postgres_fdw rejects that prepare.
 """
 
-from functools import partial
+import logging
+from functools import cache, partial
 from typing import Any, Final
 
 from outlast.coordinator.protocol.messages import Gid, Prepare, Prepared, ReadOnly, Vote
@@ -29,6 +30,8 @@ from ..prepared.settings import PreparedSettings
 from .branch import PostgresBranch
 from .names import identifier, literal, marker_insert, transaction_name
 from .runner import END_OF_OPERATION, OWN_USER, Runner, named
+
+_log = logging.getLogger(__name__)
 
 _LAZILY: Final = (
     "set_config('synchronous_commit', CASE current_setting('synchronous_standby_names') WHEN '' THEN 'off'"
@@ -95,8 +98,18 @@ class Work:
             last = f"{END_OF_OPERATION}; EXECUTE outlast_mark({values}); RESET ALL; {named(key)}"
             last += f"; PREPARE TRANSACTION '{transaction_name(*key)}'"
         else:
+            if branch.notifies:
+                _raise_notify_alarm()
             last = f"{OWN_USER}; RESET ALL; COMMIT" if serializable else "ROLLBACK"
             last += f"; {begin}; EXECUTE outlast_keep({values}); COMMIT"
         await self._runner.end(connection, key, last, "PREPARE TRANSACTION" if prepares else "COMMIT", what="prepared")
         vote = Prepared if prepares else ReadOnly
         return vote(gid=key.gid, branch=key.branch, result=result)
+
+
+@cache
+def _raise_notify_alarm() -> None:
+    _log.error(
+        "ALARM: an operation in a two-phase commit has run NOTIFY. The notification is lost, or under SERIALIZABLE is "
+        "sent even if the transaction aborts. Use branch.publish() instead. This alarm is logged only once"
+    )

@@ -7,16 +7,21 @@ The branch itself runs on the driver's connection (see `postgres.application` an
 module describes how the session works inside it.
 """
 
+import logging
 from collections.abc import Callable
+from functools import cache
 from typing import Any, Final, Self
 
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import SessionTransaction
+from sqlalchemy.util import greenlet_spawn
 
 from ..calls.enlisted_statements import StatementWatch
 from .first_savepoint import SET_FIRST_SAVEPOINT, use_first_savepoint
 from .joined import JoinedSession
 from .other_connections import watch_other_connections
+
+_log = logging.getLogger(__name__)
 
 _SESSION_CLASSES: Final = frozenset({"AsyncSession", "async_scoped_session"})
 _DONE_BY_BRANCH: Final = frozenset({"commit", "flush", "close", "remove"})
@@ -59,12 +64,15 @@ class SqlAlchemy:
         assert bind.sync_connection is not None, "it is connected"
         try:
             adapted: Any = (await bind.get_raw_connection()).dbapi_connection
-            options = dict(self._options)
+            options, adopts = dict(self._options), False
             if bind.dialect.driver == "asyncpg":
                 if adapted.isolation_level != "autocommit" and options.get("isolation") is None:
                     options["isolation"] = adapted.isolation_level
+                adopts = await _take_open_transaction(adapted, options.get("isolation"))
                 await bind.execution_options(isolation_level="AUTOCOMMIT")  # the driver begins and ends the transaction
             source = self._source_of(adapted.driver_connection, **options)
+            if adopts:
+                source.adopt_open_transaction()
             # The SQL of a `begin` listener must precede the first savepoint, or `session.rollback()` would undo it.
             if bind.dialect.driver == "asyncpg" and left_s is not None and not bind.sync_connection.dispatch.begin:
                 self._work = await source.begin_within(gid, branch, left_s, SET_FIRST_SAVEPOINT)
@@ -149,3 +157,32 @@ class SqlAlchemy:
             await self.connection.run_sync(lambda _: self._joined.complete(may_expire=False))
         else:
             await self.connection.run_sync(lambda _: self._joined.undo())
+
+
+async def _take_open_transaction(adapted: Any, isolation: str | None) -> bool:
+    """Takes over the transaction in which a pool's listener has run SQL. Returns whether the branch must continue it.
+
+    SQLAlchemy's asyncpg adapter would roll that transaction back when it switches to autocommit. If the listener has
+    selected a tenant, the branch would then run as the connection's previous tenant.
+    """
+    # The adapter has no public way to give up its transaction.
+    transaction = getattr(adapted, "_transaction", None)
+    if transaction is None or not adapted.driver_connection.is_in_transaction():
+        return False
+    if isolation not in (None, transaction._isolation):  # noqa: SLF001
+        _warn_of_separate_transaction()
+        await greenlet_spawn(adapted.commit)  # after a query, the isolation level can no longer change
+        return False
+    adapted._transaction = None  # noqa: SLF001
+    if hasattr(adapted, "_started"):  # SQLAlchemy 2.0
+        adapted._started = False  # noqa: SLF001
+    return True
+
+
+@cache
+def _warn_of_separate_transaction() -> None:
+    _log.warning(
+        "a listener of the engine's pool has run SQL at a different isolation level than the branch uses. That SQL "
+        "was committed separately, so any SET LOCAL in it does not apply to the branch. Pass isolation_level to "
+        "create_async_engine() instead of passing isolation to enlist(). This warning is logged only once"
+    )

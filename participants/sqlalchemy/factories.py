@@ -7,6 +7,8 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session, scoped_session
 
 from .branch_session import BranchSession
+from .engine_setup import report_skipped_setup
+from .local_settings import watch_local_settings
 from .second_sessions import watch_for_second_sessions
 from .session_block import SessionBlock
 
@@ -17,6 +19,7 @@ if TYPE_CHECKING:
 def make_session(factory: Any, bind: Connection, block: SessionBlock) -> BranchSession:
     """The session of a plain function. Raises `TypeError` for an unsuitable factory."""
     watch_for_second_sessions(bind, block)
+    watch_local_settings(bind, lambda: block.commits)
     if factory is None:
         return BranchSession(bind, block=block)
     if isinstance(factory, scoped_session):
@@ -33,6 +36,7 @@ def make_async_session(factory: Any, bind: "AsyncConnection", block: SessionBloc
 
     assert bind.sync_connection is not None, "it has been started"
     watch_for_second_sessions(bind.sync_connection, block)
+    watch_local_settings(bind.sync_connection, lambda: block.commits)
     if factory is None:
         return AsyncSession(bind, expire_on_commit=False, sync_session_class=BranchSession, block=block)
     wanted = "an async_sessionmaker or an AsyncSession class in an async function"
@@ -80,6 +84,7 @@ def _options_for(bind: Connection, options: dict[str, Any]) -> dict[str, Any]:
     """The factory's options without its engine. Gives `bind` the engine's schema names, which select the tables."""
     engine = options.pop("bind", None)
     if engine is not None:
+        report_skipped_setup(engine)
         if "isolation_level" not in (options.get("execution_options") or ()):  # the session checks its own option
             _require_isolation_of(engine, bind)
         if schemas := engine.get_execution_options().get("schema_translate_map"):

@@ -30,6 +30,7 @@ from sqlalchemy.orm import (
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.orm.collections import collection_adapter
 
+from .local_settings import watch_local_settings
 from .lost_savepoints import report_lost_savepoints
 from .unexpired import note_skipped_expiry
 
@@ -64,6 +65,7 @@ class JoinedSession:
         """The session's own values of the settings that `join` replaces."""
         self._listeners: list[tuple[str, Callable[..., None]]] = []
         self._changes = _Changes(session)
+        self._commits = 0
         self._owes_commit_hooks = False
         self._owes_rollback_hooks = True
         self._is_settled = False
@@ -99,6 +101,7 @@ class JoinedSession:
         # With asyncpg this rollback never reaches the database, so the work would be committed after all.
         event.listen(connection, "rollback", rolled_back)
         report_lost_savepoints(connection)
+        watch_local_settings(connection, lambda: self._commits)
         joined = {
             "bind": connection,
             "join_transaction_mode": "create_savepoint",
@@ -122,6 +125,7 @@ class JoinedSession:
         self._changes.record()
         if session.in_nested_transaction():
             return
+        self._commits += 1
         if self._expires:
             self._changes.expire()  # SQLAlchemy's own expiry would drop the values that an abort has to restore
         elif self._settings["expire_on_commit"]:

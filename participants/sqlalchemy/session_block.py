@@ -107,7 +107,7 @@ class SessionBlock:
         """The next commit or rollback is the last one, and needs no new savepoint."""
         self.settled = False
         """The session's current transaction has been committed or rolled back here."""
-        self._has_committed = False
+        self.commits = 0
         self.commit_skipped = False
         """The operation has called `session.commit()` without `await` since the last commit."""
         self.commit_lost = False
@@ -133,7 +133,7 @@ class SessionBlock:
 
     def is_unchanged_since_commit(self) -> bool:
         """Whether the session has committed, and neither a write nor `session.begin()` has followed."""
-        if not self._has_committed or self._start is None or self._explicit is not None:
+        if not self.commits or self._start is None or self._explicit is not None:
             return False
         return not self.guard.may_have_changed_rows(self._start[1])
 
@@ -165,7 +165,7 @@ class SessionBlock:
             self._forget_inner()
             await self._savepoints.release(self._start)
             self.settled, self.commit_skipped, self.second_session_committed = True, False, False
-            self._has_committed = True
+            self.commits += 1
             self.lost_by_close = None  # a subclass may commit in its close()
             await self.begin()
 
@@ -188,7 +188,7 @@ class SessionBlock:
 
     def _drops_events_of_commit(self, position: int) -> bool:
         """Whether a rollback after a commit undoes only events, as the routine cleanup of a unit of work can."""
-        if not (self.may_be_cleanup and self._has_committed) or self.is_handling_exception():
+        if not (self.may_be_cleanup and self.commits) or self.is_handling_exception():
             return False
         writes = [each for each in self.guard.undoable_writes(position) if each.is_certain]
         return bool(writes) and all(each.is_event for each in writes)

@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import text
 
 from outlast.coordinator.protocol.messages import Acked, Prepared, ReadOnly
-from outlast.participants.postgres import PostgresBranch
+from outlast.participants.postgres import PostgresBranch, advisory_locks, work
 from tests.support.postgres_bench import bench, operations
 from tests.support.world import eventually
 
@@ -63,9 +63,11 @@ async def test_a_transaction_lock_is_held_until_the_decision(bench, method, quer
 
 
 @pytest.mark.parametrize("method", METHODS)
-async def test_a_session_lock_does_not_stay_on_the_pooled_connection(bench, method):
+async def test_a_session_lock_does_not_stay_on_the_pooled_connection(bench, method, caplog):
+    advisory_locks._warn.cache_clear()
     vote = await bench.prepare(bench.gid(), op="run_through", method=method, query="SELECT pg_advisory_lock(7)")
     assert isinstance(vote, ReadOnly)
+    assert "Use pg_advisory_xact_lock instead" in caplog.text
 
     async def is_released():
         return await bench.other.fetchval(HELD) == 0
@@ -76,3 +78,12 @@ async def test_a_session_lock_does_not_stay_on_the_pooled_connection(bench, meth
 async def test_a_read_that_only_mentions_locks_stays_read_only(bench):
     query = "SELECT 'lock table' AS lock, /* state */ locked FROM (SELECT true AS locked) AS door"
     assert isinstance(await bench.prepare(bench.gid(), op="run_through", method="fetchval", query=query), ReadOnly)
+
+
+@pytest.mark.parametrize(
+    ("query", "has_alarm"), [("NOTIFY jobs", True), ("SELECT pg_notify('jobs', '')", True), ("SELECT 1 notify ", False)]
+)
+async def test_a_notification_that_is_discarded_raises_an_alarm(bench, caplog, query, has_alarm):
+    work._raise_notify_alarm.cache_clear()
+    assert isinstance(await bench.prepare(bench.gid(), op="run_through", method="branch", query=query), ReadOnly)
+    assert ("has run NOTIFY" in caplog.text) == has_alarm

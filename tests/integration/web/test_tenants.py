@@ -1,0 +1,144 @@
+"""Applications that select a tenant on PostgreSQL get the same tenant in a branch, or a warning."""
+
+import pytest
+from sqlalchemy import event, text
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
+
+from outlast import TransactionAborted
+from outlast.participants.postgres import advisory_locks
+from outlast.participants.sqlalchemy import application, engine_setup, local_settings
+from tests.support.accounts import address_of
+from tests.support.application_contract import client, gate, served
+from tests.support.postgres_bank import bank
+from tests.support.postgres_bench import bench
+from tests.support.roles import PAY, ROLES, run_as
+
+pytest_plugins = ["tests.support.postgres"]
+
+__all__ = ["bank", "bench", "client", "gate", "served"]  # fixtures
+
+TENANT = text("SHOW app.tenant")
+LOCAL_A, LOCAL_B = (f"SELECT set_config('app.tenant', '{tenant}', true)" for tenant in "ab")
+
+
+@pytest.fixture(autouse=True)
+def forget_warnings():
+    engine_setup._reported.clear()
+    for warn in (advisory_locks._warn, local_settings._warn, application._warn_of_separate_transaction):
+        warn.cache_clear()
+
+
+@pytest.fixture
+async def engine(bank):
+    engine = create_async_engine(address_of(bank.dsn), pool_size=1, max_overflow=0, pool_pre_ping=True)
+    yield engine
+    await engine.dispose()
+    await bank.over()
+
+
+def on_checkout(engine, statements):
+    """Runs the next of `statements` whenever the pool hands out its connection."""
+    remaining = iter(statements)
+    event.listen(engine.sync_engine, "checkout", lambda connection, *_: connection.cursor().execute(next(remaining)))
+
+
+@pytest.mark.parametrize(
+    "select", ["SET app.tenant = '{}'", "SET LOCAL app.tenant = '{}'", "SELECT set_config('app.tenant', '{}', true)"]
+)
+async def test_a_checkout_listener_selects_the_tenant_of_a_branch(bank, client, engine, select):
+    on_checkout(engine, map(select.format, "abc"))
+    async with engine.begin() as connection:
+        assert await connection.scalar(TENANT) == "a"
+    async with client.transaction(wait="ended") as tx, tx.enlist("bank", engine) as session:
+        assert await session.scalar(TENANT) == "b"
+        await session.rollback()
+        assert await session.scalar(TENANT) == "b"
+        await session.execute(text(PAY))
+    async with AsyncSession(engine) as session:
+        assert await session.scalar(TENANT) == "c"
+        await session.execute(text(PAY))  # never committed
+    assert await bank.balance("ann") == 99
+
+
+async def test_an_abort_undoes_the_work_of_a_checkout_listener(bank, client, engine):
+    on_checkout(engine, [PAY])
+    with pytest.raises(KeyError):
+        async with client.transaction() as tx, tx.enlist("bank", engine):
+            raise KeyError
+    assert await bank.balance("ann") == 100
+
+
+@pytest.mark.parametrize("end", ["COMMIT AND CHAIN", "ROLLBACK AND CHAIN"])
+async def test_the_end_of_a_listeners_transaction_is_noticed(client, engine, end):
+    on_checkout(engine, [LOCAL_A])
+    with pytest.raises(TransactionAborted, match="ended within its block"):
+        async with client.transaction() as tx, tx.enlist("bank", engine) as session:
+            await session.execute(text(end))
+
+
+async def test_a_branch_can_be_more_isolated_than_a_checkout_listener(client, engine, caplog):
+    on_checkout(engine, ["SELECT set_config('app.tenant', 'a', false)"])
+    async with client.transaction(wait="ended") as tx, tx.enlist("bank", engine, isolation="serializable") as session:
+        assert await session.scalar(TENANT) == "a"
+        assert await session.scalar(text("SHOW transaction_isolation")) == "serializable"
+    assert "any SET LOCAL in it does not apply" in caplog.text
+
+
+async def pay_twice(session, first, second):
+    for setting in (first, second):
+        await session.execute(text(setting))
+        await session.execute(text(PAY))
+        await session.commit()
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "warns"),
+    [
+        (LOCAL_A, LOCAL_B, True),
+        ("SET LOCAL search_path = a, public", "SELECT 1", True),
+        (LOCAL_A, LOCAL_A, False),
+        ("SET LOCAL lock_timeout = '9s'", "SELECT 1", False),
+        ("SELECT set_config('lock_timeout', '9s', true)", "SELECT 1", False),
+        ("SELECT set_config('app.tenant', 'a', false)", "SELECT 1", False),
+    ],
+)
+async def test_settings_that_outlive_a_commit_are_reported(client, engine, caplog, first, second, warns):
+    async with client.transaction(wait="ended") as tx, tx.enlist("bank", engine) as session:
+        await pay_twice(session, first, second)
+    assert ("neither resets SET LOCAL" in caplog.text) == warns
+
+
+async def test_settings_that_outlive_a_commit_are_reported_in_an_operation(bench, caplog):
+    async def pay(branch):
+        async with branch.session() as session:
+            await pay_twice(session, LOCAL_A, LOCAL_B)
+
+    assert await run_as(bench, ROLES[0], pay) is None
+    assert "neither resets SET LOCAL" in caplog.text
+
+
+@pytest.mark.parametrize("setup", [None, "server_settings", "begin", "before_cursor_execute", "connect", "checkout"])
+async def test_an_operation_reports_the_engine_setup_that_it_skips(bench, caplog, setup):
+    def select_tenant(*_): ...
+
+    arguments = {setup: {"search_path": "a"}} if setup == "server_settings" else {}
+    engine = create_async_engine(address_of(bench.dsn), connect_args=arguments)
+    if setup and not arguments:
+        event.listen(engine.sync_engine, setup, select_tenant)
+
+    async def pay(branch):
+        for _ in range(2):
+            async with branch.session(async_sessionmaker(engine)) as session:
+                await session.execute(text(PAY))
+
+    assert await run_as(bench, ROLES[0], pay) is None
+    warnings = [message for message in caplog.messages if "does not use the sessionmaker's engine" in message]
+    named = "argument 'server_settings'" if arguments else f"{setup} listener select_tenant"
+    assert [named in warning for warning in warnings] == ([True] if setup else [])
+
+
+@pytest.mark.parametrize(("lock", "warns"), [("pg_advisory_lock", True), ("pg_advisory_xact_lock", False)])
+async def test_a_session_lock_in_an_enlisted_session_is_reported(client, engine, caplog, lock, warns):
+    async with client.transaction(wait="ended") as tx, tx.enlist("bank", engine) as session:
+        await session.execute(text(f"SELECT {lock}(7)"))
+    assert ("session-level advisory lock" in caplog.text) == warns
