@@ -209,8 +209,8 @@ _LOST_KEYS: Final = (
 )
 
 _LOST_ANSWERS: Final = (
-    "approvals, refusals and manual resolutions that were recorded after the backup may be lost. If you have run "
-    "`outlast tx resolve` on a saga since then, the cluster may repeat your manual work, so check the data"
+    "approvals, refusals and manual resolutions that were recorded after the backup may be lost. If you have resolved "
+    "a saga step or given up an event since then, the cluster may repeat your manual work, so check the data"
 )
 
 _REPEATED_EVENTS: Final = (
@@ -406,6 +406,8 @@ def status_lines(found: dict[str, Any]) -> Iterator[str]:
         return
     if not found["open"]:
         yield "nothing is left to reconcile" + (f"; reconciled: {settled}" if any(found["settled"].values()) else "")
+        if found["settled"].get("forgotten"):
+            yield "the leader's log names the transactions whose outcome is unknown; look them up in your own data"
         if found.get("fresh") is True:
             yield "this cluster is empty: no backup has been restored into it"
         return

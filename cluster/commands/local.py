@@ -366,7 +366,7 @@ async def _add_behind(says: dict[str, Any], caller: Caller) -> None:
 def _show_summary(says: dict[str, Any]) -> None:
     """Print an unfinished restore, and the number of voters unless all of an odd number of nodes are voters."""
     if says.get("reconciling"):
-        print("  a restore is unfinished, or has not begun; see `outlast restore --status`")
+        print("  the cluster has not been fully restored from its backup yet; see `outlast restore --status`")
     if len(voters(says)) < len(says["nodes"]) or len(says["nodes"]) % 2 == 0:
         print(f"  {summary(says)}")
 

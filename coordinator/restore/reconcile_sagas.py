@@ -100,7 +100,7 @@ def _decision(
     if any(branch.kind is _PIVOT and states.get(branch.name) == "done" for branch in txn.branches):
         return Decision.COMMIT, "its pivot is done"
     if any(branch.kind is _RETRY and states.get(branch.name) in _BEGUN for branch in txn.branches):
-        return Decision.COMMIT, "a step that follows the decision to commit has begun"
+        return Decision.COMMIT, "a participant has recorded a step that runs only after the commit"
     for name, state in states.items():
         if state in _NEVER:
             what = "cancelled or compensated" if state == "undone" else "refused"
@@ -230,7 +230,7 @@ def _decision_unseen(steps: Collection[RecordedStep]) -> tuple[Decision, str]:
     if any(step.kind is _PIVOT and step.state == "done" for step in steps):
         return Decision.COMMIT, "its pivot is done"
     if any(step.kind is _RETRY and step.state in _BEGUN for step in steps):
-        return Decision.COMMIT, "a step that follows the decision to commit has begun"
+        return Decision.COMMIT, "a participant has recorded a step that runs only after the commit"
     is_whole = len(_done(steps)) >= max((step.deciding for step in steps), default=1)
     if is_whole and not any(step.state in _NEVER for step in steps):
         return Decision.COMMIT, "all steps needed for the commit are done"

@@ -9,6 +9,7 @@ import { age, listed, now, plural } from "./words.js";
 const LONG_MS = 60_000; // a decision that stays undelivered for longer needs attention
 const UNDER_WAY = 100; // a node that lags by at most this many entries is keeping up
 const ROLES = { reader: "learner" }; // roles that are shown under another name than in the API
+const RESTORING = "The cluster has not been fully restored from its backup yet. For details, run “outlast restore --status”.";
 
 /** Show one sentence about the cluster, and one about its transactions. */
 export function showHeadline(cluster, overview, participants) {
@@ -31,13 +32,20 @@ function work(cluster, overview) {
   if (cluster.leader === null) {
     return "Nothing is decided until a majority of the voters is up and has elected a leader.";
   }
-  if (overview === null) return "";
+  return [cluster.reconciling && RESTORING, overview && transactions(overview)].filter(Boolean).join(" ");
+}
+
+function transactions(overview) {
   const { undecided, undelivered, stuck } = overview;
   const { failing, failing_events: events } = overview;
   const sentence = (count, what, state) => (count > 0 ? ` ${plural(count, what)} ${count === 1 ? "is" : "are"} ${state}.` : "");
   const others = failing ? failing - events : stuck; // `stuck` also counts events, which have their own sentence
-  const sagas = sentence(others === 0 ? 0 : stuck, "saga", "stuck") + sentence(events, "event", "failing")
-    + sentence(notStuckYet(overview) && others, undecided + undelivered ? "transaction" : "saga", "failing");
+  const kind = undecided + undelivered ? "transaction" : "saga";
+  const sagas = others > 0 && events > 0
+    ? ` ${plural(others, kind)} and ${plural(events, "event")} are failing.`
+      + (stuck > 0 ? ` ${stuck.toLocaleString()} of them ${stuck === 1 ? "is" : "are"} stuck.` : "")
+    : sentence(others && stuck, "saga", "stuck") + sentence(events, "event", "failing")
+      + sentence(notStuckYet(overview) && others, kind, "failing");
   if (undecided + undelivered === 0) return `No ${overview.sagas ? "two-phase commit" : "transaction"} is in flight.${sagas}`;
   const parts = [
     undecided && `${plural(undecided, "transaction")} not decided yet`,
@@ -100,23 +108,24 @@ function status({ reachable, owed }) {
 }
 
 /** Figures and charts. */
-export function showFigures(overview, participants) {
+export function showFigures({ reconciling }, overview, participants) {
   const { decisions, undecided, undelivered, sagas, attention, stuck, away, oldest, events = 0 } = overview;
   const failing = notStuckYet(overview);
   const down = Math.max(away, (participants ?? []).filter((each) => !each.reachable || each.cause).length);
-  const urgent = attention + failing + down - away;
+  const urgent = attention + failing + down - away + (reconciling ? 1 : 0);
   const inDoubt = oldest.find((txn) => txn.decided_at !== null);
   const isLong = inDoubt !== undefined && now() - Date.parse(inDoubt.decided_at) > LONG_MS;
   const others = attention - stuck - away; // a saga that is stuck may be one of them, too
   const needs = stuck === null ? "unknown without a leader" : [
-    stuck && `${plural(stuck, "saga")} stuck`,
+    reconciling && "restore not finished",
+    stuck && `${stuck.toLocaleString()} stuck`,
     failing && `${failing.toLocaleString()} failing`,
     down && `${plural(down, "participant")} down`,
     others > 0 && `${plural(others, "transaction")} to review`,
   ].filter(Boolean).join(", ");
   const isLate = isLong || overview.failing_events > 0;
   const pending = () => [
-    inDoubt && age(inDoubt.decided_at, "decided ", events ? " ago, " : " ago"),
+    inDoubt && age(inDoubt.decided_at, "oldest decision: ", events ? " ago; " : " ago"),
     events > 0 && plural(events, "event"),
   ];
   show(byId("figures"), [decisions, undecided, undelivered, sagas, events, urgent, needs, oldest[0], inDoubt, isLate], () => [

@@ -1,5 +1,7 @@
 // Recognizes the sagas that deliver events, so that they are shown as events.
 
+export const DELIVERED = "outlast.delivered"; // the step in which the publisher records a delivery
+
 const KEY = /^event\/(.*)\/[^/]+\/([^/]+)$/; // event/KEY/ID/SUBSCRIBER
 const BATCH = /^events\/(\d+)\/[^/]+\/([^/]+)$/; // events/COUNT/DIGEST/SUBSCRIBER
 const STATES = { committing: "pending", committed: "delivered" };
@@ -13,7 +15,7 @@ export function eventOf(txn) {
   const batch = BATCH.exec(txn.key ?? "");
   const [, key, subscriber] = batch ?? KEY.exec(txn.key ?? "") ?? [];
   const [delivery, cleanup] = txn.branches ?? [];
-  const topic = txn.topic ?? (cleanup?.branch === "outlast.delivered" ? delivery.branch : null);
+  const topic = txn.topic ?? (cleanup?.branch === DELIVERED ? delivery.branch : null);
   if (!topic || key === undefined) return null;
   const publisher = cleanup?.participant ?? txn.participants.at(-1);
   const state = txn.heuristic && txn.heuristic !== "hazard" ? "resolved" : (batch ? BATCH_STATES : STATES)[txn.state] ?? txn.state;

@@ -106,12 +106,12 @@ async function look(mine) {
   byId("limited").hidden = true;
   if (!may("overview")) await lookWithoutOverview(mine);
   if (!killed && overview) {
-    showFigures(overview, known.participants);
+    showFigures(cluster, overview, known.participants);
     const [, rest = 0] = await Promise.all([lookAtParticipants(cluster), lookAtTransactions(overview, mine)]);
     if (mine === round) {
       // Both include the participants' status, which may just have changed.
       showHeadline(cluster, overview, known.participants);
-      showFigures(overview, known.participants);
+      showFigures(cluster, overview, known.participants);
     }
     if (cluster.leader !== null && known.participants === null) return PAUSE_MS; // the leader just died
     return Math.max(pause, rest);

@@ -1,7 +1,7 @@
 // Renders one transaction, with what it is waiting for and the actions available to an operator.
 
 import { may } from "./caller.js";
-import { eventOf } from "./events.js";
+import { DELIVERED, eventOf } from "./events.js";
 import { askHowItEnded } from "./completion.js";
 import { written } from "./digits.js";
 import { byId, make, show } from "./dom.js";
@@ -10,12 +10,16 @@ import { field, question } from "./question.js";
 import { dates, pendingApproval, timeline } from "./timeline.js";
 import { age, between, clock, label, listed, plural, withException } from "./words.js";
 
+const ONLY_RECORDS = "This form only records the outcome, and stops Outlast's retries. It changes no database.";
+
 const AWAITED = {
   vote: () => "has not voted yet",
   ack: () => "has not acknowledged the decision, and may hold its locks or reservations",
   operator: () => "contradicts the decision: an operator must investigate",
   application: () => "The application has not requested the commit yet",
-  step: () => "is running its step",
+  step: ({ branch, participant }, txn) => (!eventOf(txn) ? "is running its step"
+    : branch === DELIVERED ? `is waiting for ${participant} to record the delivery`
+    : `has not been handled by ${participant} yet`),
   undo: () => "is compensating its step",
   completion: () => "has started its step, and is waiting for someone to complete it",
   date: (each) => `is waiting until ${clock(each.until)}`,
@@ -94,13 +98,13 @@ function waits(txn, changed) {
     make("ul", { class: "waits" }, rows.map((each) => make("li", {},
       make("span", {}, each.branch && make("strong", {}, each.branch), " ",
         each.for === "step" && isPivotInQuestion(txn, each.branch) ? "has not reported whether its step is done"
-          : AWAITED[each.for]?.(each) ?? each.for,
+          : AWAITED[each.for]?.(each, txn) ?? each.for,
         (each.trouble || each.down_since) && make("span", { class: "trouble" }, withException(each.trouble, each.exception) ?? "no answer",
           each.down_since && age(each.down_since, ", for ")),
         each.stuck && each.for === "completion" && make("span", { class: "trouble" }, "Stuck: the saga cannot end until someone answers."),
         each.stuck && each.for !== "completion" && make("span", { class: "trouble" }, "Stuck: it has failed ",
-          each.tries ? `${plural(each.tries, "time")} ` : "", age(each.since, "for "),
-          txn.decision === null && !txn.closing ? ", and is retried until it times out." : ", and is retried indefinitely.")),
+          each.tries ? `${plural(each.tries, "time")} ` : "", age(each.since, each.tries ? "in " : "for "),
+          txn.decision === null && !txn.closing ? ". Outlast retries until the step times out." : ". Outlast keeps retrying.")),
       remedy(txn, each, changed),
     ))));
 }
@@ -136,8 +140,8 @@ function results(txn) {
       make("strong", {}, branch.branch), " ",
       branch.reason && make("span", { class: "reason" }, withException(branch.reason, branch.exception)),
       branch.result !== undefined && make("pre", {}, written(branch.result)),
-      branch.resolved && make("p", {}, `${branch.resolved.outcome === "commit" ? "Committed" : "Aborted"} manually, as `
-        + `recorded at ${clock(branch.resolved.at)}. ${branch.resolved.note ?? ""}`))));
+      branch.resolved && make("p", {}, `An operator resolved this ${txn.protocol === "saga" ? "step" : "branch"} as `
+        + `${branch.resolved.outcome === "commit" ? "committed" : "aborted"} at ${clock(branch.resolved.at)}. ${branch.resolved.note ?? ""}`))));
 }
 
 function actions(txn, changed) {
@@ -176,8 +180,8 @@ function abort(txn) {
 function instructions(txn) {
   if (txn.protocol !== "saga") {
     return [
-      "This changes no database. Commit or roll back the branch there first, because Outlast will send it no further messages.",
-      `The decision is to ${txn.decision}.`,
+      `The decision is to ${txn.decision}. First ${txn.decision === "commit" ? "commit" : "roll back"} the branch in its database yourself.`,
+      ONLY_RECORDS,
     ];
   }
   const check = {
@@ -185,15 +189,17 @@ function instructions(txn) {
       + "Compensate the step manually only if it took effect and has not been compensated yet.",
     commit: "Then check its data to see whether the step is done. If it is not, perform it manually.",
   }[txn.decision] ?? "Then check its data to see whether the step is done. Your answer decides the saga's outcome.";
-  return ["This changes no database, and Outlast will send no further messages for this step.",
+  return [ONLY_RECORDS,
     `First stop the participant, so that it cannot do the same work as you. ${check}`,
-    "Start the participant again after you have recorded the outcome."];
+    "After you have recorded the outcome, start the participant again, and take a new backup of the cluster. "
+      + "Restoring an older backup could make Outlast repeat your manual work."];
 }
 
 function resolve(txn, branch) {
   const isSaga = txn.protocol === "saga";
   const states = !isSaga ? { commit: "committed", abort: "rolled back" }
     : txn.decision === "abort" ? { commit: "the step is still in effect", abort: "the step is compensated, or never ran" }
+    : eventOf(txn)?.topic === branch ? { commit: "the event is handled", abort: "the event is discarded" }
     : { commit: "the step is done", abort: "the step is not done" };
   const choices = Object.entries(states).map(([value, text]) =>
     make("option", { value }, txn.decision && txn.decision !== value ? `${text} (contrary to the decision)` : text));

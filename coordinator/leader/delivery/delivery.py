@@ -206,7 +206,7 @@ class Delivery:
             channel.drop((gid, branch))
             if not channel.messages:
                 if channel.failures:
-                    _log.info("participant %s has no more unanswered messages", name)
+                    _log.info("there is nothing left to send to participant %s, which may still be down", name)
                 channel.reset_failures()
 
     def wake(self, name: str) -> None:

@@ -211,7 +211,7 @@ async def test_the_events_of_an_order_are_found(tab: Tab, node: RunningNode, tmp
     await tab.until("document.querySelector('#rows').innerText.includes('placed: not_yet')")
     assert "placed event\n17 %" in await tab.run("document.querySelector('#rows').innerText")
     await tab.click("placed")
-    for text in ("An event with the key 17 %, from orders to stock.", "failed attempt"):
+    for text in ("An event with the key 17 %, from orders to stock.", "failed attempt", "not been handled by stock"):
         await tab.sees(text)
     await tab.click("17 %")
     listener.refuses = set()
@@ -387,6 +387,13 @@ async def test_a_saga_that_is_stuck_is_seen_at_a_glance(tab: Tab, scripted: Scri
             await tab.click("All transactions")
 
 
+async def test_a_cluster_that_waits_for_its_backup_needs_attention(tab):
+    async with running(replace(configs()[0], generation=2)) as node:
+        await tab.go(f"{node.url}/")
+        await tab.sees("has not been fully restored from its backup yet")
+        await tab.sees("restore not finished")
+
+
 async def test_an_operator_decides_a_saga_whose_pivot_does_not_answer(tab, node, scripted):
     await node.register("post", scripted.url)
     scripted.rule = hang
@@ -397,6 +404,7 @@ async def test_an_operator_decides_a_saga_whose_pivot_does_not_answer(tab, node,
     await tab.sees("has not reported whether its step is done")
     await tab.click("Resolve …")
     await tab.sees("Your answer decides the saga")
+    await tab.sees("take a new backup")
     assert await tab.run("document.querySelector('[name=outcome]').validity.valueMissing")
     # The first dialog's `close` event arrives after the second has opened, and must not disable it.
     await tab.run("document.getElementById('question').close(); document.querySelector('[data-key^=Resolve]').click()")

@@ -204,7 +204,9 @@ def test_a_failing_handler_shows_in_the_participant_list_until_its_event_is_give
     main(["doctor"])
     assert "outlast tx give-up --participant desk --topic placed;" in " ".join(capsys.readouterr().out.split())
     assert main(["tx", "give-up", "--participant", "desk", "--topic", "placed", "--yes"]) == 0
-    assert "more matching events may be queued behind these" in capsys.readouterr().err
+    warnings = capsys.readouterr().err
+    assert "more matching events may be queued behind these" in warnings
+    assert "take a new backup" in warnings
     wait_until(lambda: "no known problems" in listed(), "nothing is failing")
 
 
