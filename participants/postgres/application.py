@@ -25,7 +25,7 @@ import asyncpg
 from asyncpg.transaction import TransactionState
 
 from ..enlisted import Enlisted
-from .deadline import ANY_TIMEOUT_QUERY, TIMEOUTS_QUERY, limit_statements, no_timeouts
+from .deadline import ANY_TIMEOUT_QUERY, TIMEOUTS, TIMEOUTS_QUERY, limit_statements, milliseconds_of, no_timeouts
 from .errors import ENDED_IN_BLOCK, READ_ONLY_BRANCH, explain_failed_prepare
 from .names import marker_statement, transaction_name
 from .pool import LOST
@@ -53,15 +53,20 @@ setting, so its source is `session` until the transaction ends. Its value does n
 so only the ambiguous case does it.
 """
 
-_ADOPT: Final = "SET outlast.branch TO ended; SET LOCAL outlast.branch TO open"
-"""Replaces `_BEGIN` in an open transaction. It is too late for `transaction_deferrable`, so `RESET ALL` aborts."""
+_ADOPT: Final = (
+    "SET outlast.branch TO ended; SET LOCAL outlast.branch TO open; SET LOCAL transaction_read_only FROM CURRENT"
+)
+"""Replaces `_BEGIN` in an open transaction.
+
+`transaction_deferrable` cannot be set after a query, so `transaction_read_only` takes its place.
+"""
 
 _REQUIRE_SAME_TRANSACTION: Final = (
     "SELECT (CASE WHEN CASE current_setting('outlast.branch', true) WHEN 'open' THEN true WHEN '' THEN"  # noqa: S608
-    " (SELECT source = 'session' FROM pg_show_all_settings() WHERE name = 'transaction_deferrable')"
+    " (SELECT source = 'session' FROM pg_show_all_settings() WHERE name = '{setting}')"
     f" END THEN NULL ELSE '{_ENDED}' END)::int"
 )
-"""Fails, quoting `_ENDED`, unless the transaction is still the one that `_BEGIN` began."""
+"""Fails, quoting `_ENDED`, unless the transaction is still the one that `_BEGIN` or `_ADOPT` has marked."""
 
 _pool_timeouts: Final[dict[int, tuple[float, Any, Sequence[int | None]]]] = {}
 """By the id of a pool: until when its timeouts are valid, the pool, which keeps its id in use, and the timeouts."""
@@ -108,7 +113,7 @@ class Postgres:
         connection = self._source if pool is None else await pool.acquire()
         transaction = connection.transaction(isolation=self._isolation)
         try:
-            timeouts_ms = await _timeouts_ms(connection, pool)
+            timeouts_ms = await (_show_timeouts_ms(connection) if self._adopts else _timeouts_ms(connection, pool))
             level = f" ISOLATION LEVEL {self._isolation.replace('_', ' ')}" if self._isolation else ""
             limits = [] if left_s is None else limit_statements(timeouts_ms, left_s())
             begin = _ADOPT if self._adopts else _BEGIN.format(level=level)
@@ -122,7 +127,10 @@ class Postgres:
                 await pool.release(connection)
             raise
         statement = f"{marker}; PREPARE TRANSACTION '{transaction_name(gid, branch)}'"
-        return PostgresWork(connection, transaction, pool, statement, timeouts_ms if left_s is None else None)
+        setting = "transaction_read_only" if self._adopts else "transaction_deferrable"
+        work = PostgresWork(connection, transaction, pool, statement, timeouts_ms if left_s is None else None)
+        work.defer(_REQUIRE_SAME_TRANSACTION.format(setting=setting))
+        return work
 
 
 def _unwrapped(connection: Any) -> Any:
@@ -156,6 +164,18 @@ async def _read_timeouts_ms(connection: Any) -> Sequence[int | None]:
     # Unnamed, because a pooler may run the next transaction on another server connection.
     query = await connection.prepare(TIMEOUTS_QUERY, name="", record_class=asyncpg.Record)
     return tuple(await query.fetchrow())
+
+
+async def _show_timeouts_ms(connection: Any) -> Sequence[int | None]:
+    """The session's timeouts, read inside a transaction whose snapshot must not be taken yet."""
+    defaults = zip(TIMEOUTS, no_timeouts(connection.get_server_version().major), strict=True)
+    return [None if default is None else milliseconds_of(await show(connection, name)) for name, default in defaults]
+
+
+async def show(connection: Any, setting: str) -> str:
+    """The value of a setting. Unlike a query, SHOW takes no snapshot."""
+    query = await connection.prepare(f"SHOW {setting}", name="", record_class=asyncpg.Record)
+    return str(await query.fetchval())
 
 
 def _ended_early() -> Exception:
@@ -210,7 +230,7 @@ class PostgresWork(Enlisted):
         if not self.connection.is_in_transaction():
             raise _ended_early()
         try:
-            await self.connection.execute("; ".join([_REQUIRE_SAME_TRANSACTION, *self._deferred, self._statement]))
+            await self.connection.execute("; ".join([*self._deferred, self._statement]))
         except asyncpg.ReadOnlySQLTransactionError as error:
             raise asyncpg.ReadOnlySQLTransactionError(READ_ONLY_BRANCH) from error
         except asyncpg.PostgresError as error:

@@ -10,25 +10,31 @@ from collections.abc import Sequence
 from typing import Final
 
 _PER_STATEMENT: Final = ("statement_timeout", "idle_in_transaction_session_timeout")
+TIMEOUTS: Final = ("transaction_timeout", *_PER_STATEMENT)
+
+_UNITS_MS: Final = {"": 1, "ms": 1, "s": 1000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 _LONGEST_MS: Final = 2**31 - 1
 """The largest value that PostgreSQL accepts for a timeout."""
 
 TIMEOUTS_QUERY: Final = "SELECT " + ", ".join(  # noqa: S608  # constants
-    f"(extract(epoch FROM current_setting('{name}', true)::interval) * 1000)::bigint"
-    for name in ("transaction_timeout", *_PER_STATEMENT)
+    f"(extract(epoch FROM current_setting('{name}', true)::interval) * 1000)::bigint" for name in TIMEOUTS
 )
 """The session's timeouts in milliseconds. 0 is no limit; the first is NULL before PostgreSQL 17."""
 
-ANY_TIMEOUT_QUERY: Final = "SELECT WHERE " + " OR ".join(
-    f"current_setting('{name}', true) <> '0'" for name in ("transaction_timeout", *_PER_STATEMENT)
-)
+ANY_TIMEOUT_QUERY: Final = "SELECT WHERE " + " OR ".join(f"current_setting('{name}', true) <> '0'" for name in TIMEOUTS)
 """Returns one row if the session has any of these timeouts, and no row otherwise."""
 
 
 def no_timeouts(server_major: int) -> Sequence[int | None]:
     """The row of `TIMEOUTS_QUERY` for a session without timeouts."""
     return (0 if server_major >= 17 else None, 0, 0)
+
+
+def milliseconds_of(shown: str) -> int:
+    """Converts a timeout as SHOW prints it, such as `5min`."""
+    unit = shown.lstrip("0123456789")
+    return int(shown.removesuffix(unit)) * _UNITS_MS[unit]
 
 
 def limit_statements(timeouts_ms: Sequence[int | None], within_s: float) -> list[str]:

@@ -6,6 +6,7 @@ unexpired       warns of updates to objects that an enlisted async session has n
 other_connections warns of writes that bypass an enlisted engine's session
 first_savepoint saves the round trips for an enlisted session's first savepoint on PostgreSQL
 lost_savepoints reports the real error when MariaDB or MySQL rolls back a whole branch
+connection_events adds an event listener to one connection
 local_settings  warns of a SET LOCAL that outlives session.commit() on PostgreSQL
 operations      provides `branch.session()`, a session in the transaction of an operation
 sync_sessions   provides that session to plain functions

@@ -166,10 +166,12 @@ async def _take_open_transaction(adapted: Any, isolation: str | None) -> bool:
     selected a tenant, the branch would then run as the connection's previous tenant.
     """
     # The adapter has no public way to give up its transaction.
-    transaction = getattr(adapted, "_transaction", None)
-    if transaction is None or not adapted.driver_connection.is_in_transaction():
+    connection = adapted.driver_connection
+    if getattr(adapted, "_transaction", None) is None or not connection.is_in_transaction():
         return False
-    if isolation not in (None, transaction._isolation):  # noqa: SLF001
+    from ..postgres.application import show  # needs asyncpg, which the other drivers do not
+
+    if isolation is not None and isolation.replace("_", " ") != await show(connection, "transaction_isolation"):
         _warn_of_separate_transaction()
         await greenlet_spawn(adapted.commit)  # after a query, the isolation level can no longer change
         return False

@@ -2,6 +2,7 @@
 
 import inspect
 import logging
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 from weakref import WeakSet
@@ -13,6 +14,8 @@ _log = logging.getLogger(__name__)
 _ENGINE_EVENTS: Final = ("engine_connect", "begin", "before_execute", "before_cursor_execute")
 _POOL_EVENTS: Final = ("connect", "checkout")
 _SETTING_ARGUMENTS: Final = ("options", "server_settings", "init_command")
+_TENANT_SETTING: Final = re.compile(r"search_path|role\b|\buse\s|(?<!@)@\w|\w\.\w+(?:':|=)", re.IGNORECASE)
+"""Matches the choice of a schema or role, or a custom variable such as `app.tenant` or `@tenant`."""
 _HARMLESS_PACKAGES: Final = frozenset(
     {"outlast", "sqlalchemy", "flask_sqlalchemy", "opentelemetry", "sentry_sdk", "ddtrace"}
 )
@@ -31,8 +34,8 @@ def report_skipped_setup(bind: Any) -> None:
     if skipped := sorted(set(_setup_of(engine)) - _reported):
         _reported.update(skipped)
         _log.warning(
-            "branch.session() does not use the sessionmaker's engine, and therefore ignores %s. If you select a "
-            "tenant, role or schema there, do that in an after_begin listener of the sessionmaker instead",
+            "branch.session() does not use the sessionmaker's engine, and therefore ignores %s. To select a "
+            "tenant, role or schema, use an after_begin listener on the sessionmaker",
             " and ".join(skipped),
         )
 
@@ -41,12 +44,21 @@ def _setup_of(engine: Engine) -> Iterator[str]:
     for events, names in ((engine.dispatch, _ENGINE_EVENTS), (engine.pool.dispatch, _POOL_EVENTS)):
         for name in names:
             for registered in getattr(events, name):
-                listener = _closure_of(registered).get("orig_fn", registered)  # SQLAlchemy wraps some listeners
+                listener = _unwrapped(registered)
                 if str(getattr(listener, "__module__", "")).partition(".")[0] not in _HARMLESS_PACKAGES:
                     yield f"its {name} listener {getattr(listener, '__name__', type(listener).__name__)}"
     # SQLAlchemy has no public accessor for `connect_args`.
-    arguments = _closure_of(getattr(engine.pool, "_creator", None)).get("cparams", ())
-    yield from (f"its connection argument {name!r}" for name in _SETTING_ARGUMENTS if name in arguments)
+    arguments = _closure_of(getattr(engine.pool, "_creator", None)).get("cparams", {})
+    for name in _SETTING_ARGUMENTS:
+        if _TENANT_SETTING.search(str(arguments.get(name, ""))):
+            yield f"its connection argument {name!r}"
+
+
+def _unwrapped(listener: Any) -> Any:
+    """The application's function inside the wrappers that SQLAlchemy adds, for example for `named=True`."""
+    closure = _closure_of(listener)
+    inner = closure.get("orig_fn") or closure.get("fn")
+    return listener if inner is None else _unwrapped(inner)
 
 
 def _closure_of(function: Any) -> Mapping[str, Any]:

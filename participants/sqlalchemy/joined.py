@@ -30,6 +30,7 @@ from sqlalchemy.orm import (
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.orm.collections import collection_adapter
 
+from .connection_events import listen_on
 from .local_settings import watch_local_settings
 from .lost_savepoints import report_lost_savepoints
 from .unexpired import note_skipped_expiry
@@ -99,7 +100,7 @@ class JoinedSession:
             return connection if bind is self.engine else bind
 
         # With asyncpg this rollback never reaches the database, so the work would be committed after all.
-        event.listen(connection, "rollback", rolled_back)
+        listen_on(connection, "rollback", rolled_back)
         report_lost_savepoints(connection)
         watch_local_settings(connection, lambda: self._commits)
         joined = {

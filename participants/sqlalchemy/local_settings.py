@@ -10,25 +10,26 @@ from collections.abc import Callable
 from functools import cache
 from typing import Final
 
-from sqlalchemy import Connection, event
+from sqlalchemy import Connection
 
 from ..postgres.advisory_locks import report_session_lock
+from .connection_events import listen_on
 
 _log = logging.getLogger(__name__)
 
 _SELECTS_TENANT: Final = re.compile(
-    r"""\bset\s+local\s+"?(?:role\b|schema\b|search_path\b|session\s+authorization\b|\w+\.)"""
-    r"|\bset_config\s*\((?!\s*'(?!role'|search_path')\w+')(?![^()]*\bfalse\s*\))"
+    r"""\bset\s+local\s+"?(?:role\b|schema\b|search_path\b|session\s+authorization\b|(?!hnsw|ivfflat|pg_)\w+\.)"""
+    r"|\bset_config\s*\((?!\s*'(?!role'|search_path')\w+')[^;]*?,\s*true\s*\)"
 )
 """Matches a local change of the role, the schema or a custom variable, but not one of a timeout, for example."""
-_WRITES: Final = re.compile(r"\s*(?:insert|update|delete|merge|call|with)\b")
+_USES_TABLES: Final = re.compile(r"\b(?:insert|update|merge|call|from|table)\b")
 _SEARCHED_CHARACTERS: Final = 1000
 
 
 def watch_local_settings(connection: Connection, commits: Callable[[], int]) -> None:
     """Watches the statements on a session's connection. commits: returns how often the session has committed."""
     if connection.dialect.name == "postgresql":
-        event.listen(connection, "after_cursor_execute", _Watch(commits).note)
+        listen_on(connection, "after_cursor_execute", _Watch(commits).note)
 
 
 class _Watch:
@@ -47,16 +48,16 @@ class _Watch:
         text = sql[:_SEARCHED_CHARACTERS].lower()
         report_session_lock(text)
         if ("local" in text or "set_config" in text) and _SELECTS_TENANT.search(text):
-            self._current.add(f"{sql} {parameters!r}")
-        elif not self._earlier <= self._current and _WRITES.match(text):
+            self._current.add(f"{''.join(text.split())} {parameters!r}")
+        elif not self._earlier <= self._current and _USES_TABLES.search(text):
             _warn()
 
 
 @cache
 def _warn() -> None:
     _log.warning(
-        "a session in a branch seems to expect other settings after session.commit(). In a branch, that call neither "
-        "resets SET LOCAL nor runs deferred triggers, so statements and triggers can run for the wrong tenant, role or "
-        "schema. Use a separate branch for each tenant. This warning is logged only once",
+        "a session has changed, or has not repeated, a SET LOCAL after session.commit(). In a branch, a commit "
+        "neither resets SET LOCAL nor runs deferred triggers, so statements and triggers can run for the wrong tenant, "
+        "role or schema. Use a separate branch for each tenant. This warning is logged only once",
         stack_info=True,
     )

@@ -6,6 +6,7 @@
 
 import logging
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Final
@@ -17,8 +18,9 @@ from .sql_text import INSERT_INTO, code_of, unquoted
 
 _log = logging.getLogger(__name__)
 
+_DELETE: Final = re.compile(r"\bDELETE\s+FROM\b", re.IGNORECASE)
 _ROWID_USE: Final = re.compile(
-    rf"{INSERT_INTO}|(?P<previous>\blast_insert_rowid\s*\()|(?P<returned>\bRETURNING\b[^;]*?\b(?:rowid|_rowid_)\b)",
+    rf"{INSERT_INTO}|(?P<previous>\blast_insert_rowid\s*\()|\bRETURNING\b[^;]*?\b(?P<returned>rowid|_rowid_)\b",
     re.IGNORECASE,
 )
 
@@ -37,7 +39,9 @@ def report_unstable_rowids(statements: Sequence[str], tables: Mapping[str, Table
             if found["table"]:
                 current = tables.get(unquoted(found["table"]).lower())
             elif (table := previous if found["previous"] else current) and table.has_hidden_rowid:
-                _raise_rowid_alarm(table.name)
+                is_own_column = (found["returned"] or "").lower() in map(str.lower, table.columns)
+                if not is_own_column:
+                    _raise_rowid_alarm(table.name)
         previous = current or previous
 
 
@@ -53,26 +57,27 @@ def _raise_rowid_alarm(table: str) -> None:
 
 def counters_after(db: apsw.Connection, statements: Sequence[str]) -> dict[str, int]:
     """The AUTOINCREMENT counters by table, if `statements` may have deleted a row. Call this before the rollback."""
-    return _counters(db) if any("delete" in sql.lower() for sql in statements) else {}
+    return _counters(db) if any("delete" in sql.lower() and _DELETE.search(sql) for sql in statements) else {}
 
 
 def reserve_numbers(db: apsw.Connection, counters: Mapping[str, int], changes: bytes) -> None:
-    """Advances the `counters` that applying `changes` would leave behind. Call this after the rollback.
+    """Advances each counter that has issued a number without a row in `changes`. Call this after the rollback.
 
-    As with a PostgreSQL sequence, the numbers stay used even if the transaction aborts.
+    As with a PostgreSQL sequence, the numbers are not reused, even if the transaction aborts.
     """
     if not counters:
         return
     before = _counters(db)
-    advanced = {table: number for table, number in counters.items() if number > before.get(table, 0)}
-    for change in apsw.Changeset.iter(changes) if advanced else ():
-        if change.name in advanced and change.old is None and change.new is not None:
+    issued = {table: range(before.get(table, 0) + 1, number + 1) for table, number in counters.items()}
+    kept: Counter[str] = Counter()
+    for change in apsw.Changeset.iter(changes) if any(issued.values()) else ():
+        if issued.get(change.name) and change.old is None and change.new is not None:
             (key_column,) = change.pk_columns
-            if change.new[key_column] == advanced[change.name]:
-                del advanced[change.name]
-    for table, number in advanced.items():
-        db.execute("DELETE FROM sqlite_sequence WHERE name = ?", (table,))
-        db.execute("INSERT INTO sqlite_sequence VALUES (?, ?)", (table, number))
+            kept[change.name] += change.new[key_column] in issued[change.name]
+    for table, numbers in issued.items():
+        if kept[table] < len(numbers):
+            db.execute("DELETE FROM sqlite_sequence WHERE name = ?", (table,))
+            db.execute("INSERT INTO sqlite_sequence VALUES (?, ?)", (table, counters[table]))
 
 
 def _counters(db: apsw.Connection) -> dict[str, int]:

@@ -42,6 +42,9 @@ _OBJECTS_AFTER: Final = (
     " UNION ALL SELECT name, tbl_name FROM sqlite_temp_schema WHERE rowid > ?"
 )
 
+_DRY_RUN_STEPS: Final = 1_000_000
+"""How many steps of SQLite's virtual machine a statement may take in an optional dry run."""
+
 _Objects = dict[tuple[str, str], list[str]]
 """A schema's objects by type and name: a table's columns, or the tokens of any other object's definition.
 
@@ -71,7 +74,7 @@ def run_first(db: apsw.Connection, script: str) -> None:
     if differences := list(_differences(wanted, existing, _objects_in(db), filled)):
         _log.warning(
             "the database differs from its schema script: %s. In an existing database, the script only creates missing "
-            "objects. Apply any other change with a migration",
+            "objects. Apply any other change with a migration, or update the script if it is outdated",
             "; ".join(differences),
         )
 
@@ -91,6 +94,8 @@ def _dry_run(definitions: list[tuple[int, str]]) -> tuple[list[tuple[int, str]],
     creators: dict[tuple[object, ...], int] = {}
     with closing(apsw.Connection(":memory:")) as scratch:
         scratch.execute(outbox.SCHEMA)  # a trigger may publish events
+        if not has_removals:  # the run only serves a warning, so do not wait for a large CREATE TABLE ... AS
+            scratch.set_progress_handler(lambda: True, _DRY_RUN_STEPS)
         for position, (line, statement) in enumerate(definitions):
             before = scratch.execute(_LAST_OBJECTS).get
             try:
@@ -105,6 +110,7 @@ def _dry_run(definitions: list[tuple[int, str]]) -> tuple[list[tuple[int, str]],
             # Any further new objects are SQLite's own, such as `sqlite_sequence`.
             if created := scratch.execute(_OBJECTS_AFTER, before).fetchall():
                 creators[created[0]] = position
+        scratch.set_progress_handler(None)
         left = {creators.get(each) for each in scratch.execute(_OBJECTS_AFTER, (0, 0))}
         surviving = [definition for position, definition in enumerate(definitions) if position in left]
         return surviving if has_removals else definitions, _objects_in(scratch)

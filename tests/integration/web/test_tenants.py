@@ -84,6 +84,42 @@ async def test_a_branch_can_be_more_isolated_than_a_checkout_listener(client, en
     assert "any SET LOCAL in it does not apply" in caplog.text
 
 
+async def test_a_checkout_listener_keeps_its_settings_at_the_default_isolation_level(client, engine):
+    on_checkout(engine, [LOCAL_A])
+    async with client.transaction(wait="ended") as tx, tx.enlist("bank", engine, isolation="read_committed") as session:
+        assert await session.scalar(TENANT) == "a"
+
+
+async def test_reset_all_works_after_a_checkout_listener(bank, client, engine):
+    on_checkout(engine, ["SELECT 1"])
+    async with client.transaction(wait="ended") as tx, tx.enlist("bank", engine) as session:
+        await session.execute(text("RESET ALL"))
+        await session.execute(text(PAY))
+    assert await bank.balance("ann") == 99
+
+
+async def test_outlast_takes_no_snapshot_in_a_listeners_transaction(bank, client, engine):
+    isolated = create_async_engine(engine.url, isolation_level="REPEATABLE READ")
+    on_checkout(isolated, ["SET LOCAL statement_timeout = '1min'"])
+    async with client.transaction(wait="ended", timeout_s=200) as tx, tx.enlist("bank", isolated) as session:
+        async with engine.begin() as other:
+            await other.execute(text(PAY))
+        assert await session.scalar(text("SELECT balance FROM account WHERE name = 'ann'")) == 99
+        assert await session.scalar(text("SHOW statement_timeout")) == "1min"
+    await isolated.dispose()
+
+
+async def test_an_engine_with_execution_options_keeps_its_parents_listeners(bank, client, engine):
+    """Older SQLAlchemy releases need `listen_on` for this, so `.ci/run` also runs this file on the oldest one."""
+    seen = []
+    event.listen(engine.sync_engine, "after_cursor_execute", lambda _connection, _cursor, sql, *_: seen.append(sql))
+    for_tenant = engine.execution_options(schema_translate_map={None: "public"})
+    async with client.transaction(wait="ended") as tx, tx.enlist("bank", for_tenant) as session:
+        await session.execute(text(PAY))
+    assert PAY in seen
+    assert await bank.balance("ann") == 99
+
+
 async def pay_twice(session, first, second):
     for setting in (first, second):
         await session.execute(text(setting))
@@ -96,7 +132,7 @@ async def pay_twice(session, first, second):
     [
         (LOCAL_A, LOCAL_B, True),
         ("SET LOCAL search_path = a, public", "SELECT 1", True),
-        (LOCAL_A, LOCAL_A, False),
+        (LOCAL_A, LOCAL_A.lower(), False),
         ("SET LOCAL lock_timeout = '9s'", "SELECT 1", False),
         ("SELECT set_config('lock_timeout', '9s', true)", "SELECT 1", False),
         ("SELECT set_config('app.tenant', 'a', false)", "SELECT 1", False),
@@ -118,13 +154,15 @@ async def test_settings_that_outlive_a_commit_are_reported_in_an_operation(bench
 
 
 @pytest.mark.parametrize("setup", [None, "server_settings", "begin", "before_cursor_execute", "connect", "checkout"])
-async def test_an_operation_reports_the_engine_setup_that_it_skips(bench, caplog, setup):
-    def select_tenant(*_): ...
+@pytest.mark.parametrize("named", [False, True])
+async def test_an_operation_reports_the_engine_setup_that_it_skips(bench, caplog, setup, named):
+    def select_tenant(*_, **__): ...
 
     arguments = {setup: {"search_path": "a"}} if setup == "server_settings" else {}
-    engine = create_async_engine(address_of(bench.dsn), connect_args=arguments)
+    harmless = {"server_settings": {"application_name": "shop.api"}}
+    engine = create_async_engine(address_of(bench.dsn), connect_args=arguments or harmless)
     if setup and not arguments:
-        event.listen(engine.sync_engine, setup, select_tenant)
+        event.listen(engine.sync_engine, setup, select_tenant, named=named)
 
     async def pay(branch):
         for _ in range(2):
@@ -133,8 +171,8 @@ async def test_an_operation_reports_the_engine_setup_that_it_skips(bench, caplog
 
     assert await run_as(bench, ROLES[0], pay) is None
     warnings = [message for message in caplog.messages if "does not use the sessionmaker's engine" in message]
-    named = "argument 'server_settings'" if arguments else f"{setup} listener select_tenant"
-    assert [named in warning for warning in warnings] == ([True] if setup else [])
+    subject = "argument 'server_settings'" if arguments else f"{setup} listener select_tenant"
+    assert [subject in warning for warning in warnings] == ([True] if setup else [])
 
 
 @pytest.mark.parametrize(("lock", "warns"), [("pg_advisory_lock", True), ("pg_advisory_xact_lock", False)])

@@ -164,6 +164,12 @@ async def test_a_sequence_table_never_issues_a_number_twice(tmp_path, plain):
             await bench.restart()
 
 
+async def test_a_deleted_number_is_not_reused_if_the_branch_keeps_a_later_one(tmp_path):
+    async with started(tmp_path, NUMBERS) as bench:
+        assert isinstance(await bench.prepare(NEXT_NUMBER, "DELETE FROM numbers", NEXT_NUMBER), Prepared)
+        assert (await bench.prepare(NEXT_NUMBER, LAST_ROWID)).result == b"[[3]]"
+
+
 async def test_an_abort_leaves_no_gap_if_the_branch_kept_its_numbered_row(tmp_path):
     async with started(tmp_path, NUMBERS) as bench:
         await bench.abort((await bench.prepare("DELETE FROM numbers", NEXT_NUMBER)).gid)
@@ -243,4 +249,10 @@ def test_a_change_to_the_script_that_is_not_applied_is_reported(plain, caplog, s
 def test_a_reformatted_script_and_a_migrated_table_are_not_reported(plain, caplog):
     run_first(plain, PRICES + "ALTER TABLE t ADD w")
     run_first(plain, PRICES.lower().replace("by_v on t(v)", 'IF NOT EXISTS "by_v"\nON t (v) /* why */'))
+    assert not caplog.messages
+
+
+def test_a_restart_does_not_compute_the_rows_of_an_existing_table(plain, caplog):
+    run_first(plain, "CREATE TABLE t(v)")
+    run_first(plain, "CREATE TABLE t AS WITH n(v) AS (SELECT 1 UNION ALL SELECT v FROM n) SELECT max(v) v FROM n")
     assert not caplog.messages
