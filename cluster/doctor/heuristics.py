@@ -72,8 +72,8 @@ def _incomplete(sagas: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
         code="incomplete_saga",
         where=_where(sagas),
         what=(
-            "the saga may be incomplete: it has committed, but the restored backup lacked it. Participants record only "
-            "the steps that have started, so Outlast cannot tell whether any later steps are missing"
+            "the saga may be incomplete: it has committed, but the restored backup lacked it. Outlast cannot tell "
+            "whether the saga had further steps that had not started or were still failing"
         ),
         todo=(
             f"check which steps are done (outlast tx show {gid}; to list all such sagas: outlast tx list "
