@@ -53,20 +53,15 @@ setting, so its source is `session` until the transaction ends. Its value does n
 so only the ambiguous case does it.
 """
 
-_ADOPT: Final = (
-    "SET outlast.branch TO ended; SET LOCAL outlast.branch TO open; SET LOCAL transaction_read_only FROM CURRENT"
-)
-"""Replaces `_BEGIN` in an open transaction.
-
-`transaction_deferrable` cannot be set after a query, so `transaction_read_only` takes its place.
-"""
+_ADOPTED: Final = "outlast_adopted"
+"""A savepoint that marks a transaction that was already open, for which `_BEGIN` comes too late."""
 
 _REQUIRE_SAME_TRANSACTION: Final = (
     "SELECT (CASE WHEN CASE current_setting('outlast.branch', true) WHEN 'open' THEN true WHEN '' THEN"  # noqa: S608
-    " (SELECT source = 'session' FROM pg_show_all_settings() WHERE name = '{setting}')"
+    " (SELECT source = 'session' FROM pg_show_all_settings() WHERE name = 'transaction_deferrable')"
     f" END THEN NULL ELSE '{_ENDED}' END)::int"
 )
-"""Fails, quoting `_ENDED`, unless the transaction is still the one that `_BEGIN` or `_ADOPT` has marked."""
+"""Fails, quoting `_ENDED`, unless the transaction is still the one that `_BEGIN` began."""
 
 _pool_timeouts: Final[dict[int, tuple[float, Any, Sequence[int | None]]]] = {}
 """By the id of a pool: until when its timeouts are valid, the pool, which keeps its id in use, and the timeouts."""
@@ -89,7 +84,10 @@ class Postgres:
         self._adopts = False
 
     def adopt_open_transaction(self) -> None:
-        """For adapters: makes the branch continue the connection's transaction, which has the right isolation level."""
+        """For adapters: makes the branch continue the connection's transaction, which has the right isolation level.
+
+        The adapter must call the branch's `mark_adopted` before the application uses the connection.
+        """
         self._adopts = True
 
     async def outlast_begin(self, gid: str, branch: str) -> "PostgresWork":
@@ -116,8 +114,9 @@ class Postgres:
             timeouts_ms = await (_show_timeouts_ms(connection) if self._adopts else _timeouts_ms(connection, pool))
             level = f" ISOLATION LEVEL {self._isolation.replace('_', ' ')}" if self._isolation else ""
             limits = [] if left_s is None else limit_statements(timeouts_ms, left_s())
-            begin = _ADOPT if self._adopts else _BEGIN.format(level=level)
-            await connection.execute("; ".join([begin, *limits, *also]))
+            begin = [] if self._adopts else [_BEGIN.format(level=level)]
+            if statements := [*begin, *limits, *also]:
+                await connection.execute("; ".join(statements))
             # `transaction.start()` can only send BEGIN by itself. This is the state that it would leave behind.
             _unwrapped(connection)._top_xact = transaction  # noqa: SLF001
             transaction._state = TransactionState.STARTED  # noqa: SLF001
@@ -127,10 +126,7 @@ class Postgres:
                 await pool.release(connection)
             raise
         statement = f"{marker}; PREPARE TRANSACTION '{transaction_name(gid, branch)}'"
-        setting = "transaction_read_only" if self._adopts else "transaction_deferrable"
-        work = PostgresWork(connection, transaction, pool, statement, timeouts_ms if left_s is None else None)
-        work.defer(_REQUIRE_SAME_TRANSACTION.format(setting=setting))
-        return work
+        return PostgresWork(connection, transaction, pool, statement, timeouts_ms if left_s is None else None)
 
 
 def _unwrapped(connection: Any) -> Any:
@@ -198,6 +194,7 @@ class PostgresWork(Enlisted):
         self._transaction = transaction
         self._statement = statement
         self._timeouts_ms = timeouts_ms
+        self._check = _REQUIRE_SAME_TRANSACTION
         self._deferred: list[str] = []
         self._has_tried_to_prepare = False
         self._was_ended_by_prepare = False
@@ -219,6 +216,11 @@ class PostgresWork(Enlisted):
         pooled = _unwrapped(self.connection)
         self._watch.start(transaction, self.connection, pooled, pooled=pooled)
 
+    async def mark_adopted(self) -> None:
+        """Lets `prepare` notice if the application ends an adopted transaction, and begins another one."""
+        await self.connection.execute(f"SAVEPOINT {_ADOPTED}")
+        self._check = f"RELEASE SAVEPOINT {_ADOPTED}"
+
     def defer(self, statement: str) -> None:
         """Runs `statement` after the application's work, in the round trip that prepares the branch."""
         self._deferred.append(statement)
@@ -230,11 +232,11 @@ class PostgresWork(Enlisted):
         if not self.connection.is_in_transaction():
             raise _ended_early()
         try:
-            await self.connection.execute("; ".join([*self._deferred, self._statement]))
+            await self.connection.execute("; ".join([self._check, *self._deferred, self._statement]))
         except asyncpg.ReadOnlySQLTransactionError as error:
             raise asyncpg.ReadOnlySQLTransactionError(READ_ONLY_BRANCH) from error
         except asyncpg.PostgresError as error:
-            if _ENDED in str(error):
+            if _ENDED in str(error) or _ADOPTED in str(error):
                 raise _ended_early() from None
             explain_failed_prepare(error)
             self._was_ended_by_prepare = self.is_connected and not self.connection.is_in_transaction()

@@ -74,12 +74,15 @@ class SqlAlchemy:
             if adopts:
                 source.adopt_open_transaction()
             # The SQL of a `begin` listener must precede the first savepoint, or `session.rollback()` would undo it.
-            if bind.dialect.driver == "asyncpg" and left_s is not None and not bind.sync_connection.dispatch.begin:
+            has_listeners = adopts or bool(bind.sync_connection.dispatch.begin)
+            if bind.dialect.driver == "asyncpg" and left_s is not None and not has_listeners:
                 self._work = await source.begin_within(gid, branch, left_s, SET_FIRST_SAVEPOINT)
                 use_first_savepoint(bind.sync_connection, self._work.defer)
             else:
                 self._work = await source.outlast_begin(gid, branch)
             await bind.begin()
+            if adopts:
+                await self._work.mark_adopted()
         except BaseException:
             await bind.invalidate()
             await bind.close()

@@ -6,9 +6,9 @@ whichever settings came last. This is harmless if all of the session's transacti
 
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cache
-from typing import Final
+from typing import Any, Final
 
 from sqlalchemy import Connection
 
@@ -19,9 +19,10 @@ _log = logging.getLogger(__name__)
 
 _SELECTS_TENANT: Final = re.compile(
     r"""\bset\s+local\s+"?(?:role\b|schema\b|search_path\b|session\s+authorization\b|(?!hnsw|ivfflat|pg_)\w+\.)"""
-    r"|\bset_config\s*\((?!\s*'(?!role'|search_path')\w+')[^;]*?,\s*true\s*\)"
+    r"|\bset_config\s*\((?!\s*'(?!role'|search_path')\w+')(?![^;]*,\s*false\s*\))"
 )
 """Matches a local change of the role, the schema or a custom variable, but not one of a timeout, for example."""
+_QUOTED: Final = re.compile(r"'[^']*'|\"[^\"]*\"")
 _USES_TABLES: Final = re.compile(r"\b(?:insert|update|merge|call|from|table)\b")
 _SEARCHED_CHARACTERS: Final = 1000
 
@@ -40,7 +41,7 @@ class _Watch:
         self._earlier: set[str] = set()
         self._current: set[str] = set()
 
-    def note(self, _connection: Connection, _cursor: object, sql: str, parameters: object, *_: object) -> None:
+    def note(self, _connection: Connection, _cursor: object, sql: str, parameters: Any, *_: object) -> None:
         if self._seen_commits != self._commits():
             self._seen_commits = self._commits()
             self._earlier |= self._current
@@ -48,7 +49,9 @@ class _Watch:
         text = sql[:_SEARCHED_CHARACTERS].lower()
         report_session_lock(text)
         if ("local" in text or "set_config" in text) and _SELECTS_TENANT.search(text):
-            self._current.add(f"{''.join(text.split())} {parameters!r}")
+            values = list(parameters.values() if isinstance(parameters, Mapping) else parameters or ())
+            if not any(value is False for value in values):  # `is_local` can be a parameter too
+                self._current.add(repr(("".join(text.split()), _QUOTED.findall(sql), values)))
         elif not self._earlier <= self._current and _USES_TABLES.search(text):
             _warn()
 
@@ -56,7 +59,7 @@ class _Watch:
 @cache
 def _warn() -> None:
     _log.warning(
-        "a session has changed, or has not repeated, a SET LOCAL after session.commit(). In a branch, a commit "
+        "a session has changed, or has not repeated, a SET LOCAL after session.commit(). In a branch, that call "
         "neither resets SET LOCAL nor runs deferred triggers, so statements and triggers can run for the wrong tenant, "
         "role or schema. Use a separate branch for each tenant. This warning is logged only once",
         stack_info=True,

@@ -14,13 +14,13 @@ from typing import Final
 import apsw
 
 from .schema import Table
-from .sql_text import INSERT_INTO, code_of, unquoted
+from .sql_text import DELETE_FROM, INSERT_INTO, code_of, unquoted
 
 _log = logging.getLogger(__name__)
 
-_DELETE: Final = re.compile(r"\bDELETE\s+FROM\b", re.IGNORECASE)
+_DELETE: Final = re.compile(DELETE_FROM, re.IGNORECASE)
 _ROWID_USE: Final = re.compile(
-    rf"{INSERT_INTO}|(?P<previous>\blast_insert_rowid\s*\()|\bRETURNING\b[^;]*?\b(?P<returned>rowid|_rowid_)\b",
+    rf"{INSERT_INTO}|(?P<previous>\blast_insert_rowid\s*\()|\bRETURNING\b[^;]{{,500}}?\b(?P<returned>rowid|_rowid_)\b",
     re.IGNORECASE,
 )
 
@@ -56,8 +56,10 @@ def _raise_rowid_alarm(table: str) -> None:
 
 
 def counters_after(db: apsw.Connection, statements: Sequence[str]) -> dict[str, int]:
-    """The AUTOINCREMENT counters by table, if `statements` may have deleted a row. Call this before the rollback."""
-    return _counters(db) if any("delete" in sql.lower() and _DELETE.search(sql) for sql in statements) else {}
+    """The AUTOINCREMENT counters of the tables from which `statements` delete. Call this before the rollback."""
+    deletes = ";".join(code_of(sql) for sql in statements if "delete" in sql.lower())
+    tables = {unquoted(name).lower() for name in _DELETE.findall(deletes)}
+    return {table: number for table, number in _counters(db).items() if table.lower() in tables} if tables else {}
 
 
 def reserve_numbers(db: apsw.Connection, counters: Mapping[str, int], changes: bytes) -> None:

@@ -3,16 +3,18 @@
 import re
 from typing import Final
 
-INSERT_INTO: Final = r"""\bINTO\b\s*(?:["`\[]?main["`\]]?\.)?(?P<table>"[^"]+"|`[^`]+`|\[[^]]+]|\w+)"""
+_TABLE: Final = r"""\s*(?:["`\[]?main["`\]]?\.)?(?P<table>"[^"]+"|`[^`]+`|\[[^]]+]|\w+)"""
+DELETE_FROM: Final = rf"\bDELETE\s+FROM\b{_TABLE}"
+INSERT_INTO: Final = rf"\bINTO\b{_TABLE}"
 """Matches the target of an INSERT or REPLACE."""
 
-_NOT_CODE: Final = re.compile(r"'[^']*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
-_TOKEN: Final = re.compile(r"(?P<comment>--[^\n]*|/\*.*?\*/)|(?P<string>'[^']*')|\w+|[^\s\"`\[\]]", re.DOTALL)
+_NOT_CODE: Final = re.compile(r"(\"[^\"]*\")|'[^']*'|--[^\n]*|/\*.*?(?:\*/|\Z)", re.DOTALL)
+_TOKEN: Final = re.compile(r"(?P<comment>--[^\n]*|/\*.*?(?:\*/|\Z))|(?P<string>'[^']*')|\w+|[^\s\"`\[\]]", re.DOTALL)
 
 
 def code_of(sql: str) -> str:
     """`sql` without its comments and string literals."""
-    return _NOT_CODE.sub(" ", sql)
+    return _NOT_CODE.sub(lambda found: found[1] or " ", sql)  # a quoted name may contain either
 
 
 def unquoted(name: str) -> str:

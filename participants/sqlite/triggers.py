@@ -17,7 +17,7 @@ from .sql_text import code_of
 _log = logging.getLogger(__name__)
 
 _RAISES: Final = re.compile(r"\bRAISE\s*\(", re.IGNORECASE)
-_READS_TABLE: Final = re.compile(r"\bSELECT\b[^;]*?(?<!DISTINCT\s)\bFROM\b(?!\s*json)", re.IGNORECASE)
+_READS_TABLE: Final = re.compile(r"(?<!DISTINCT\s)(?<!DELETE\s)\bFROM\b(?!\s*jsonb?_(?:each|tree)\b)", re.IGNORECASE)
 
 
 class TriggerWatch:

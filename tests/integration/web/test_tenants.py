@@ -1,7 +1,7 @@
 """Applications that select a tenant on PostgreSQL get the same tenant in a branch, or a warning."""
 
 import pytest
-from sqlalchemy import event, text
+from sqlalchemy import event, func, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
 from outlast import TransactionAborted
@@ -68,12 +68,19 @@ async def test_an_abort_undoes_the_work_of_a_checkout_listener(bank, client, eng
     assert await bank.balance("ann") == 100
 
 
-@pytest.mark.parametrize("end", ["COMMIT AND CHAIN", "ROLLBACK AND CHAIN"])
+@pytest.mark.parametrize("end", ["COMMIT AND CHAIN", "ROLLBACK AND CHAIN", "ROLLBACK; BEGIN READ WRITE"])
 async def test_the_end_of_a_listeners_transaction_is_noticed(client, engine, end):
     on_checkout(engine, [LOCAL_A])
-    with pytest.raises(TransactionAborted, match="ended within its block"):
+
+    async def pay():
         async with client.transaction() as tx, tx.enlist("bank", engine) as session:
-            await session.execute(text(end))
+            driver = (await (await session.connection()).get_raw_connection()).driver_connection
+            await session.commit()
+            await driver.execute(end)
+            await session.execute(text(PAY))
+
+    with pytest.raises(TransactionAborted, match="ended within its block"):
+        await pay()
 
 
 async def test_a_branch_can_be_more_isolated_than_a_checkout_listener(client, engine, caplog):
@@ -122,7 +129,7 @@ async def test_an_engine_with_execution_options_keeps_its_parents_listeners(bank
 
 async def pay_twice(session, first, second):
     for setting in (first, second):
-        await session.execute(text(setting))
+        await session.execute(text(setting) if isinstance(setting, str) else setting)
         await session.execute(text(PAY))
         await session.commit()
 
@@ -131,6 +138,9 @@ async def pay_twice(session, first, second):
     ("first", "second", "warns"),
     [
         (LOCAL_A, LOCAL_B, True),
+        (LOCAL_A, LOCAL_A.replace("'a'", "'A'"), True),
+        (func.set_config("app.tenant", "a", True), "SELECT 1", True),
+        (func.set_config("app.tenant", "a", False), "SELECT 1", False),
         ("SET LOCAL search_path = a, public", "SELECT 1", True),
         (LOCAL_A, LOCAL_A.lower(), False),
         ("SET LOCAL lock_timeout = '9s'", "SELECT 1", False),

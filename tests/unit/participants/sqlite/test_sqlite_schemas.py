@@ -157,7 +157,7 @@ LAST_ROWID = "SELECT last_insert_rowid()"
 
 async def test_a_sequence_table_never_issues_a_number_twice(tmp_path, plain):
     plain.execute(NUMBERS)
-    statements = (NEXT_NUMBER, "DELETE FROM numbers", LAST_ROWID)
+    statements = (NEXT_NUMBER, 'DELETE /* all */ FROM "main"."numbers"', LAST_ROWID)
     async with started(tmp_path, NUMBERS) as bench:
         for _ in range(3):
             assert (await bench.prepare(*statements)).result == b"[[%d]]" % plain.execute(";".join(statements)).get
@@ -170,9 +170,12 @@ async def test_a_deleted_number_is_not_reused_if_the_branch_keeps_a_later_one(tm
         assert (await bench.prepare(NEXT_NUMBER, LAST_ROWID)).result == b"[[3]]"
 
 
-async def test_an_abort_leaves_no_gap_if_the_branch_kept_its_numbered_row(tmp_path):
-    async with started(tmp_path, NUMBERS) as bench:
-        await bench.abort((await bench.prepare("DELETE FROM numbers", NEXT_NUMBER)).gid)
+@pytest.mark.parametrize(
+    "sql", [f"DELETE FROM numbers; {NEXT_NUMBER}", "DELETE FROM tag; INSERT INTO numbers(id) VALUES (900)"]
+)
+async def test_an_abort_leaves_no_gap_if_the_branch_kept_its_numbered_row(tmp_path, sql):
+    async with started(tmp_path, CLAUSES + NUMBERS) as bench:
+        await bench.abort((await bench.prepare(sql)).gid)
         await bench.done(NEXT_NUMBER)
         assert bench.rows("SELECT id FROM numbers") == [(1,)]
 
