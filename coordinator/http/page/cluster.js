@@ -36,22 +36,25 @@ function work(cluster, overview) {
 }
 
 function transactions(overview) {
-  const { undecided, undelivered, stuck } = overview;
-  const { failing, failing_events: events } = overview;
-  const sentence = (count, what, state) => (count > 0 ? ` ${plural(count, what)} ${count === 1 ? "is" : "are"} ${state}.` : "");
-  const others = failing ? failing - events : stuck; // `stuck` also counts events, which have their own sentence
-  const kind = undecided + undelivered ? "transaction" : "saga";
-  const sagas = others > 0 && events > 0
-    ? ` ${plural(others, kind)} and ${plural(events, "event")} are failing.`
-      + (stuck > 0 ? ` ${stuck.toLocaleString()} of them ${stuck === 1 ? "is" : "are"} stuck.` : "")
-    : sentence(others && stuck, "saga", "stuck") + sentence(events, "event", "failing")
-      + sentence(notStuckYet(overview) && others, kind, "failing");
-  if (undecided + undelivered === 0) return `No ${overview.sagas ? "two-phase commit" : "transaction"} is in flight.${sagas}`;
+  const { undecided, undelivered } = overview;
+  if (undecided + undelivered === 0) return `No ${overview.sagas ? "two-phase commit" : "transaction"} is in flight.${failures(overview)}`;
   const parts = [
     undecided && `${plural(undecided, "transaction")} not decided yet`,
     undelivered && `${plural(undelivered, "decision")} on the way to participants`,
   ];
-  return `${parts.filter(Boolean).join(", ")}.${sagas}`;
+  return `${parts.filter(Boolean).join(", ")}.${failures(overview)}`;
+}
+
+/** `failing` includes the stuck transactions, and both numbers include events. */
+function failures({ undecided, undelivered, stuck, failing, failing_events: events }) {
+  const total = failing || stuck;
+  if (!total) return "";
+  const others = total - (events ?? 0);
+  const kind = undecided + undelivered > 0 && stuck < total ? "transaction" : "saga";
+  const subject = [others > 0 && plural(others, kind), events > 0 && plural(events, "event")].filter(Boolean).join(" and ");
+  const are = (count) => (count === 1 ? "is" : "are");
+  if (stuck >= total) return ` ${subject} ${are(total)} stuck.`;
+  return ` ${subject} ${are(total)} failing.${stuck > 0 ? ` ${stuck.toLocaleString()} of them ${are(stuck)} stuck.` : ""}`;
 }
 
 function silent(participants) {
