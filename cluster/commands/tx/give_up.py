@@ -150,5 +150,5 @@ async def _give_up_all(events: Mapping[str, dict[str, Any]], arguments: argparse
     if events and status == OK and not arguments.json:
         print(_MORE_MAY_WAIT, file=sys.stderr)
     if events:
-        complain("warning: take a new backup now. Restoring an older one could deliver these events after all", OK)
+        complain("warning: take a new backup now. Restoring an older one could deliver events that you gave up", OK)
     return status
