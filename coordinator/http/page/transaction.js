@@ -19,7 +19,7 @@ const AWAITED = {
   application: () => "The application has not requested the commit yet",
   step: ({ branch, participant }, txn) => (!eventOf(txn) ? "is running its step"
     : branch === DELIVERED ? `is waiting for ${participant} to record the delivery`
-    : `has not been handled by ${participant} yet`),
+    : `is waiting for ${participant} to confirm that it has handled the event`),
   undo: () => "is compensating its step",
   completion: () => "has started its step, and is waiting for someone to complete it",
   date: (each) => `is waiting until ${clock(each.until)}`,

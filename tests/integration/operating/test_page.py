@@ -211,7 +211,7 @@ async def test_the_events_of_an_order_are_found(tab: Tab, node: RunningNode, tmp
     await tab.until("document.querySelector('#rows').innerText.includes('placed: not_yet')")
     assert "placed event\n17 %" in await tab.run("document.querySelector('#rows').innerText")
     await tab.click("placed")
-    for text in ("An event with the key 17 %, from orders to stock.", "failed attempt", "not been handled by stock"):
+    for text in ("An event with the key 17 %, from orders to stock.", "failed attempt", "for stock to confirm"):
         await tab.sees(text)
     await tab.click("17 %")
     listener.refuses = set()
