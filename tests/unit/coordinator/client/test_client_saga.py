@@ -1,5 +1,6 @@
 """The Python client's sagas: how they are planned, submitted, followed for days, completed and cancelled."""
 
+import asyncio
 import copy
 import json
 import pickle
@@ -10,11 +11,13 @@ from decimal import Decimal
 import pytest
 
 from outlast import Operations, Saga
-from outlast.coordinator.client import Conflict, Unavailable
+from outlast.coordinator.client import Client, Conflict, Unavailable
+from outlast.coordinator.client.sender import NodeResponse
 from outlast.coordinator.reading.json_text import json_of, json_value
 from tests.support.participants import Heard, http
 from tests.support.pauses import timeless
 from tests.support.scripted_nodes import GID, each, problem, scripted_nodes, transaction
+from tests.unit.coordinator.client.virtual_nodes import timed, virtually
 
 DAY_S = 86_400
 
@@ -210,3 +213,32 @@ async def test_saga_fields_are_parsed_from_the_response():
     branch = txn.branch("w")
     assert (branch.kind, branch.after, branch.state, branch.participant) == ("wait", ("a", "b"), "running", "")
     assert (txn.expires_at - branch.waits_until).days == 1
+
+
+@pytest.mark.parametrize(
+    ("decided_after_s", "decision", "expected"),
+    [(590, "commit", ("commit", 590)), (601, "abort", ("abort", 601)), (DAY_S, "abort", (None, 610))],
+)
+def test_the_client_waits_for_the_timeout_that_the_node_chose_plus_its_patience(decided_after_s, decision, expected):
+    ten_minutes_after_the_start = "2026-01-31T12:10:00.000Z"
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        decided_at_s = loop.time() + decided_after_s
+
+        async def long_poll(_url, _method, _path, _data, _headers, timeout_s):
+            left_s = decided_at_s - loop.time()
+            await asyncio.sleep(min(left_s, timeout_s))
+            undecided = transaction(None, expires_at=ten_minutes_after_the_start)
+            body = transaction(decision) if left_s <= timeout_s else undecided
+            return NodeResponse(status=200, body=body, retry_after_s=None, leader=None)
+
+        plan = Saga()
+        plan.wait(590)
+        plan.step("stock")
+        async with Client(["http://127.0.0.1:1"], patience_s=10) as client:
+            client._sender.send = long_poll
+            txn, took_s = await timed(client.submit(plan))
+        assert (txn.decision, round(took_s)) == expected
+
+    virtually(main())

@@ -13,7 +13,6 @@ from outlast.participants.rules import step as step_rules
 from outlast.participants.server import start
 from outlast.participants.sqlite import SqliteManager
 from tests.support.nodes import QUICK, configs, running
-from tests.support.participants import hang, on, refusing
 from tests.support.waiting import eventually
 
 SCHEMA = "CREATE TABLE sale (id TEXT PRIMARY KEY NOT NULL, what TEXT NOT NULL)"
@@ -138,15 +137,11 @@ async def test_many_failing_sagas_do_not_starve_other_work_at_their_participant(
     assert len(till.sold()) == MANY + 10
 
 
-@pytest.mark.slow
-async def test_the_client_waits_for_as_long_as_the_plan_needs(scripted):
-    """Only the nodes know how long that is."""
-    async with running(configs(limits=Limits(default_timeout_s=0.5))[0]) as node:
-        await node.register("shop", scripted.url)
-        plan = Saga()
-        plan.wait(1.5)
-        plan.step("shop")
-        async with Client([node.url], patience_s=0.3) as client:
-            assert (await client.submit(plan)).committed
-            scripted.rule = on("do", hang, refusing())
-            assert (await client.submit(plan)).reason.startswith("timeout: not done within 2 s: shop")
+async def test_the_node_reports_a_timeout_that_includes_the_waits_of_the_plan(node, scripted):
+    await node.register("shop", scripted.url)
+    plan = Saga()
+    plan.wait(3600)
+    plan.step("shop")
+    async with Client([node.url]) as client:
+        txn = await client.submit(plan, wait="none")
+    assert (txn.expires_at - txn.started_at).total_seconds() == pytest.approx(3600 + Limits().default_timeout_s, abs=5)
