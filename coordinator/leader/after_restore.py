@@ -32,6 +32,11 @@ class AfterRestore:
         """
         return self._config.generation > 1 and not self._ledger.epoch_base
 
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether the cluster is waiting for its backup, or is still reconciling it with the participants."""
+        return self.awaits_copy or self._ledger.lost is not None
+
     def require_copy(self) -> None:
         """Raise `AwaitingCopy` while the cluster waits for its backup and so cannot answer for any transaction."""
         if self.awaits_copy:

@@ -92,6 +92,10 @@ class Metrics:
         )
         self.leader = gauge("outlast_leader", "1 if this node is the leader")
         self.ready = gauge("outlast_ready", "1 if this node knows the leader and has caught up with it")
+        self.restore_unfinished = gauge(
+            "outlast_restore_unfinished",
+            "1 if the cluster is waiting for its backup or reconciling with its participants (leader only)",
+        )
         self._in_doubt = by_participant(
             "outlast_branches_in_doubt",
             "Branches that are or may be prepared and have not acknowledged the decision (leader only)",

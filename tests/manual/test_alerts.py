@@ -64,6 +64,7 @@ CONTRADICTED, MIXED, HAZARD, INCOMPLETE = (
 EXPIRY, DAY_S = 'outlast_certificate_expiry_timestamp_seconds{setting="tls.ca"}', 86_400
 N1, RELOAD_FAILED = {"instance": "n1", "job": "nodes"}, "outlast_credentials_reload_failed"
 BUILD, NODE_ALARMS = 'outlast_build_info{version="1"}', "outlast_alarms_total"
+RESTORING = "outlast_restore_unfinished"
 CLOCK = 'outlast_clock_ahead_seconds{node="n2"}'
 LEADER, READY, OLDEST_S = "outlast_leader", "outlast_ready", "outlast_transaction_oldest_seconds"
 
@@ -106,6 +107,9 @@ CASES = [
     case("StepStuck", "until it was resolved", node("n1", {STUCK: lambda now: 1 if now < 14 else 0})),
     case("HeuristicHazard", "one", node("n1", {HAZARD: since(14, 1)}), SHOP),
     case("HeuristicHazard", "acknowledged", node("n1", {HAZARD: lambda now: 1 if now < 14 else 0})),
+    case("RestoreUnfinished", "for a long time", node("n1", {RESTORING: always(1)}), SHOP),
+    case("RestoreUnfinished", "for a few minutes", node("n1", {RESTORING: since(10, 1)})),
+    case("RestoreUnfinished", "finished", node("n1", {RESTORING: since(14, 0, before=1)})),
     case("IncompleteSagas", "one", node("n1", {INCOMPLETE: since(14, 1)}), SHOP),
     case("IncompleteSagas", "acknowledged", node("n1", {INCOMPLETE: lambda now: 1 if now < 14 else 0})),
     case("ResolvedByHand", "yesterday", node("n1", {MIXED: always(1)}), {**SHOP, "kind": "mixed"}, at_min=65),

@@ -81,7 +81,7 @@ class Health(RouteGroup):
                 "retained_ratio": self._driver.retained_ratio(),
                 "keys_dropped_at": date(self._driver.keys_dropped_at),
                 "trouble": trouble,
-                "reconciling": self._ledger.lost is not None or self._driver.after_restore.awaits_copy,
+                "reconciling": self._driver.after_restore.is_unfinished,
                 **more,
             }
         )

@@ -55,6 +55,8 @@ class Scrapes:
     async def _make(self) -> bytes:
         counts = await self._driver.counts()
         self._metrics.ready.set(1 if self._is_ready() else 0)
+        # A follower that is catching up may not have seen the end of an old restore yet.
+        self._metrics.restore_unfinished.set(self._driver.leading and self._driver.after_restore.is_unfinished)
         self._metrics.counted(
             counts, self._ledger.participants, log_ms=self._driver.now_ms, wall_ms=self._clock.wall_ms()
         )

@@ -865,9 +865,11 @@ async def test_a_recreated_cluster_gives_no_answers_before_its_backup_is_restore
             assert (await life.node.call(method, path)).code == "awaiting_copy", path
         assert (await life.node.call("GET", "/v1/cluster")).json["reconciling"]
         assert (await life.status())["awaits_copy"]
+        assert b"outlast_restore_unfinished 1.0" in (await life.node.call("GET", "/metrics")).raw
         await life.restore()
         assert not (await life.status())["awaits_copy"]
         await life.closed()
+        assert b"outlast_restore_unfinished 0.0" in (await life.node.call("GET", "/metrics")).raw
 
 
 @pytest.mark.slow
@@ -877,6 +879,7 @@ async def test_a_participant_that_reconciliation_waits_for_stays_registered(worl
         await life.register()
         await life.servers[1].stop()
         await life.restore()
+        assert b"outlast_restore_unfinished 1.0" in (await life.node.call("GET", "/metrics")).raw
         reply = await life.node.call("DELETE", "/v1/participants/b")
         assert (reply.status, reply.code) == (409, "being_found_out")
         assert life.node.node.ledger.lost is not None
