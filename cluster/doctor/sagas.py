@@ -71,6 +71,12 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
             f"{stop_and_check} whether the step is done. Your answer decides the saga: "
             f"{resolve} --commit|--abort --note '...'"
         )
+    elif branch == DELIVERED:
+        what = "run"
+        by_hand = (
+            "skip the step. It only records the delivery in the publisher's outbox, so do not repeat the subscriber's "
+            f"work: {resolve} --commit --note '...'"
+        )
     elif is_unsendable and "result_lost:" not in each["trouble"]:  # before a restore, it may have been sent
         what, by_hand = "run", f"perform the step manually, then run: {resolve} --commit --note '...'"
     else:

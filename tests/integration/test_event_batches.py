@@ -171,7 +171,9 @@ def test_a_batch_that_is_split_during_the_prompt_is_not_reported_as_handled(shop
     working = shop.manager.handle
     gid = stuck_batch(shop, monkeypatch)
     monkeypatch.setattr("outlast.cluster.commands.tx.give_up.objection", confirm_late)
-    assert "3 split into single events" in shop.run("tx", "give-up", "--topic", "placed", status=1)
+    output = shop.run("tx", "give-up", "--topic", "placed", status=1)
+    assert "3 split into single events" in output
+    assert "take a new backup" not in output
 
 
 def test_a_batch_whose_subscriber_does_not_answer_is_given_up_as_a_whole(shop, monkeypatch):
@@ -186,7 +188,10 @@ def test_a_batch_whose_subscriber_does_not_answer_is_given_up_as_a_whole(shop, m
     (todo,) = [each["todo"] for each in shop.json("doctor")["findings"] if each["code"] == "step_stuck"]
     assert "all 3 events of this batch" in todo
     assert "tx resolve" not in todo
-    assert shop.run("tx", "give-up", "--participant", "stock", "--topic", "placed", "--yes").startswith("3 given up")
+    output = shop.run("tx", "give-up", "--participant", "stock", "--topic", "placed", "--yes")
+    assert output.startswith("3 given up")
+    assert "take a new backup" in output
+    assert "placed done (set by an operator)" in shop.run("tx", "list")
     assert shop.client.get(gid, wait="ended").committed
     assert [event["state"] for event in shop.json("flow", "b")["events"]] == ["resolved"]
 

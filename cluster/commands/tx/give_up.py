@@ -125,6 +125,7 @@ def _described(txn: dict[str, Any]) -> str:
 
 async def _give_up_all(events: Mapping[str, dict[str, Any]], arguments: argparse.Namespace, caller: Caller) -> int:
     """Resolve each event's handler step as done, and acknowledge the resolution."""
+    unchanged: set[str] = set()
 
     async def give_up_one(gid: str) -> str:
         body = {"branch": events[gid]["branches"][0]["branch"], "outcome": "commit", "note": arguments.note}
@@ -132,6 +133,7 @@ async def _give_up_all(events: Mapping[str, dict[str, Any]], arguments: argparse
             body["whole_batch"] = True
         answer = await caller.anywhere("POST", path_to(gid, "/resolve"), body=body, within_s=EACH_WITHIN_S)
         if answer.code == "nothing_owed":
+            unchanged.add(gid)
             # Only a batch can abort. Its events are then delivered one by one.
             now = transaction(await caller.anywhere("GET", path_to(gid), within_s=EACH_WITHIN_S))
             return "split" if now["decision"] == "abort" else "handled"
@@ -149,6 +151,6 @@ async def _give_up_all(events: Mapping[str, dict[str, Any]], arguments: argparse
     )
     if events and status == OK and not arguments.json:
         print(_MORE_MAY_WAIT, file=sys.stderr)
-    if events:
+    if events.keys() - unchanged:  # a request that was not answered may have taken effect too
         complain("warning: take a new backup now. Restoring an older one could deliver events that you gave up", OK)
     return status

@@ -28,6 +28,14 @@ _INVISIBLE: Final = "\ufeff\u200b\r\n\t"
 
 _HEADS: Final = ("STEP", "KIND", "AFTER", "STATE", "")
 
+_HEURISTIC_MEANINGS: Final = {
+    "contradicted": "a participant reports a state that contradicts the decision",
+    "mixed": "an operator resolved a branch contrary to the decision, so the data may be inconsistent",
+    "hazard": "a participant's records or an approval were missing during a restore, and may contradict this outcome",
+    "incomplete": "this saga was recovered after a restore, and its last steps may never run",
+    "resolved": "an operator resolved a branch in line with the decision",
+}
+
 
 def print_transaction(txn: dict[str, Any]) -> None:
     """Print one transaction: its outcome, its branches, and what it is waiting for."""
@@ -50,8 +58,8 @@ def print_transaction(txn: dict[str, Any]) -> None:
     if "heuristic" in txn:
         seen_to = f"acknowledged {txn['acknowledged_at']}" if txn.get("acknowledged_at") else "not acknowledged"
         print(f"  heuristic: {txn['heuristic']}, {seen_to}")
-    if txn.get("heuristic") == "hazard":
-        print("  a participant's records or an approval were missing during a restore, and may contradict this outcome")
+        if meaning := _HEURISTIC_MEANINGS.get(txn["heuristic"]):  # a newer node may report other kinds
+            print(f"  {meaning}")
 
 
 def in_a_line(txn: dict[str, Any]) -> Sequence[str]:
@@ -63,7 +71,7 @@ def in_a_line(txn: dict[str, Any]) -> Sequence[str]:
     ]
     news = [txn["reason"], *troubles] if txn.get("reason") else troubles
     asked = {each["branch"]: f" {json_shown(each['payload'])}" for each in txn["branches"] if "payload" in each}
-    states = [f"{each['branch']} {each['state']}{asked.get(each['branch'], '')}" for each in txn["branches"]]
+    states = [f"{each['branch']} {_listed_state(each)}{asked.get(each['branch'], '')}" for each in txn["branches"]]
     heuristic = f"  {txn['heuristic']}" if "heuristic" in txn else ""
     return (
         txn["gid"],
@@ -73,6 +81,11 @@ def in_a_line(txn: dict[str, Any]) -> Sequence[str]:
         key_of(txn),
         _shortened(" ".join(("; ".join(news) or ", ".join(states)).split())) + heuristic,
     )
+
+
+def _listed_state(branch: dict[str, Any]) -> str:
+    """The branch's state. An event that was given up is `done` too, although its handler never succeeded."""
+    return f"{branch['state']} (set by an operator)" if branch.get("resolved") else str(branch["state"])
 
 
 def _clock(date: str) -> str:

@@ -17,6 +17,7 @@ from outlast import SyncClient
 from outlast.coordinator.client import Client
 from outlast.coordinator.protocol.messages import Prepared
 from outlast.participants.manager import Unavailable
+from outlast.participants.postgres.errors import explain_failed_prepare
 from outlast.participants.postgres.names import marker_statement, transaction_name
 from outlast.participants.server import start
 from outlast.participants.settings import ServerSettings
@@ -190,3 +191,11 @@ async def test_an_engine_listener_that_sets_the_role_is_named_in_the_error(bench
         engine.dispose()
         await participant.stop()
     assert await bench.balance("ann") == 100
+
+
+async def test_a_role_that_cannot_prepare_is_told_which_privileges_it_needs(bench, roles):
+    await bench.other.execute(f"REVOKE INSERT ON outlast_branches FROM {roles.stranger}")
+    with pytest.raises(asyncpg.InsufficientPrivilegeError) as caught:
+        await prepare(bench, bench.gid(), "ann", user=roles.stranger)
+    explain_failed_prepare(caught.value)
+    assert "needs SELECT and INSERT on outlast_branches" in caught.value.__notes__[0]

@@ -9,6 +9,7 @@ from outlast.cluster.commands.terminal import table
 from outlast.cluster.commands.times import a_date
 from outlast.cluster.commands.tx.output import in_a_line, print_transaction
 from outlast.cluster.response_checks import TRANSACTION, fits
+from outlast.coordinator.protocol.transaction import Heuristic
 
 WAITING = {"trouble": None, "down_since": None, "until": None, "stuck": False}
 
@@ -118,6 +119,17 @@ def test_a_manual_resolution_is_shown_with_its_time_and_note(printed):
     lines = printed(saga(step("a", "undone", resolved=by_hand), heuristic="resolved", acknowledged_at=None))
     assert lines[2].endswith("undone  abort recorded by an operator, 2026-01-31T14:00:00.000Z: refunded by phone")
     assert lines[3] == "  heuristic: resolved, not acknowledged"
+
+
+def test_every_heuristic_outcome_has_its_own_explanation(printed):
+    explanations = {printed(saga(step("a", "done"), heuristic=kind.value))[4] for kind in Heuristic}
+    assert len(explanations) == len(Heuristic)
+    assert printed(saga(step("a", "done"), heuristic="newer"))[3:] == ["  heuristic: newer, not acknowledged"]
+
+
+def test_a_list_shows_which_states_an_operator_has_set():
+    given_up = step("placed", "done", resolved={"outcome": "commit", "at": "2026-01-31T14:00:00.000Z", "note": None})
+    assert in_a_line(saga(given_up, step("b", "done")))[-1] == "placed done (set by an operator), b done"
 
 
 def test_an_expired_saga_has_no_table_of_steps(printed):

@@ -485,6 +485,13 @@ def test_a_failing_step_is_reported_with_its_error_and_the_command_to_resolve_it
     assert "give-up" not in found.todo, "that command is only for events"
 
 
+def test_an_event_that_only_waits_for_its_publisher_needs_no_manual_work():
+    txn = saga("commit", waits_for("step", branch="outlast.delivered", trouble="closed", stuck=True))
+    (found,) = judged(facts_of(says("n1"), unfinished=[txn])).findings
+    assert "do not repeat the subscriber's work" in found.todo
+    assert "manually" not in found.todo
+
+
 def test_a_step_that_lacks_an_earlier_result_is_not_blamed_on_its_participant():
     txn = saga("commit", waits_for("step", trouble="no_result: the step charge returned nothing", stuck=True))
     (found,) = judged(facts_of(says("n1"), unfinished=[txn])).findings
