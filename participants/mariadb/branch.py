@@ -30,6 +30,11 @@ Parameters = Sequence[Any] | Mapping[str, Any]
 _WORDS: Final = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "WITH", "VALUES", "CALL", "SHOW"})
 """The keywords that an operation's statement may begin with. Others control sessions, transactions or the schema."""
 
+_ALTERNATIVES: Final = {
+    "USE": ". To use a table in another database, write database.table, or set SQLAlchemy's schema_translate_map",
+    "SET": ". To set a user variable, run SELECT @name := value",
+}
+
 _WRITING_WORDS: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "CALL"})
 
 _BEFORE: Final = re.compile(r"(?:\s|\(|/\*(?!!|M!).*?\*/|--\s[^\n]*\n|#[^\n]*\n)*", re.DOTALL)
@@ -203,5 +208,6 @@ def _first_word(sql: str) -> str:
     found = _WORD.match(sql, start.end() if start else 0)
     word = found[0].upper() if found else ""
     if word not in _WORDS and not _DESCRIBE.fullmatch(sql):
-        raise ValueError(f"an operation may only read and change rows: {word or sql[:20]!r} is not allowed")
+        advice = _ALTERNATIVES.get(word, "")
+        raise ValueError(f"an operation may only read and change rows: {word or sql[:20]!r} is not allowed{advice}")
     return word

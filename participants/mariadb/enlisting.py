@@ -27,7 +27,7 @@ from .restarts import Older
 
 IN_TRANSACTION: Final = (
     "the connection is already in a transaction, as it is after any query unless autocommit is on: commit before you "
-    "enlist it"
+    "enlist it. If a listener of the pool runs a query, commit at the end of that listener"
 )
 
 SNAPSHOT_LIMIT_S: Final = 600
@@ -269,8 +269,8 @@ class XaBranch:
         if database != self._session[0]:
             raise self._link.errors.ProgrammingError(
                 _CANNOT_COMMIT,
-                f"the connection has left its database {self._session[0]} within the transaction: select the database "
-                "before you enlist the connection",
+                f"the current database changed from {self._session[0]} to {database} during the branch: select the "
+                "database in the connection's URL or settings, or in a checkout listener of the pool",
             )
 
     def _lost(self, cause: str) -> Exception:

@@ -209,6 +209,8 @@ class Runner:
             if session.closed:
                 raise Refuse("connection_lost", retryable=True)
             await branch.require_no_rollback()
+            if branch.calls:
+                await session.select_own_database()
             if branch.events:
                 # Events are inserted last, while the branch holds its locks, so that they are numbered in commit order.
                 for insert in publications(self._dialect, branch.events):

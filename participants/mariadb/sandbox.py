@@ -14,7 +14,7 @@ from typing import Any, Final
 import asyncmy.errors
 
 from ..manager import BranchId
-from ..operations import Operations
+from ..operations import After, Operations
 from ..prepared.database import Misconfigured
 from ..sandbox import LIMITS, Changes, Sandbox
 from .branch import MariaDbBranch
@@ -59,6 +59,16 @@ class MariaDbSandbox(Sandbox):
         if (why := await unfit_tables(session, self._left_alone)) is not None:
             raise Misconfigured(why)
         await self._transaction.begin(session)
+
+    async def run(
+        self, key: BranchId, payload: bytes, after: After | None = None, result: bytes | None = None
+    ) -> bytes | None:
+        """Like `Sandbox.run`, but returns to the participant's database afterwards, as a participant does."""
+        try:
+            return await super().run(key, payload, after, result)
+        finally:
+            if not self._session.closed:
+                await self._session.select_own_database()
 
     def _branch(self, key: BranchId) -> MariaDbBranch:
         return MariaDbBranch(*key, self._session, RollbackCounter(self._session.last_rows))

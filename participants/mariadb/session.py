@@ -48,6 +48,7 @@ class Session:
         self.address, self.flavor = address, flavor
         self._connection, self._setup = connection, setup
         self._timeout_s = timeout_s
+        self._use_own_database = f"USE `{address.database.replace('`', '``')}`"
         self.id = int(connection.thread_id())
         self.server = ""
         """The identity of the server process; see `SERVER`."""
@@ -201,6 +202,10 @@ class Session:
             self.close()  # which rolls back the open transaction
             raise
 
+    async def select_own_database(self) -> None:
+        """Returns to the participant's database. On MariaDB, a procedure can leave it with EXECUTE IMMEDIATE 'USE'."""
+        await self.script(self._use_own_database)
+
     async def tidy(self) -> None:
         """Resets the session if it may have changed.
 
@@ -213,7 +218,7 @@ class Session:
             async with asyncio.timeout(self._timeout_s):
                 await self._connection._execute_command(_RESET, b"")  # noqa: SLF001  # the driver has no method for it
                 await self._connection._read_ok_packet()  # noqa: SLF001
-            await self.script(self._setup)
+            await self.script(self._setup, self._use_own_database)  # a reset keeps the current database
             self.changed = False
         except (OSError, EOFError, TimeoutError, asyncmy.errors.MySQLError) as error:
             _log.info("closed a connection that could not be reset: %s", said(error))

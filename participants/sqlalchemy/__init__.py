@@ -8,6 +8,7 @@ first_savepoint saves the round trips for an enlisted session's first savepoint 
 lost_savepoints reports the real error when MariaDB or MySQL rolls back a whole branch
 connection_events adds an event listener to one connection
 local_settings  warns of a SET LOCAL that outlives session.commit() on PostgreSQL
+schema_maps     warns of a schema_translate_map that outlives session.commit()
 operations      provides `branch.session()`, a session in the transaction of an operation
 sync_sessions   provides that session to plain functions
 on_sqlite       provides it on SQLite
@@ -15,7 +16,7 @@ sqlite_locks    makes `with_for_update` lock rows there
 branch_session  is the class of that session
 session_block   maps the transactions of that session to savepoints of the branch
 factories       gives that session the class, options and listeners of the application's sessionmaker
-engine_setup    warns that the listeners of that sessionmaker's engine do not run
+engine_setup    warns that the listeners and the database of that sessionmaker's engine are ignored
 scoped          makes the application's scoped_session refer to that session
 second_sessions warns of another session on that session's connection
 readded         notices an object that is added to that session again although its INSERT was undone

@@ -7,12 +7,13 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 from weakref import WeakSet
 
-from sqlalchemy import Engine
+from sqlalchemy import Connection, Engine
 
 _log = logging.getLogger(__name__)
 
 _ENGINE_EVENTS: Final = ("engine_connect", "begin", "before_execute", "before_cursor_execute")
 _POOL_EVENTS: Final = ("connect", "checkout")
+_DATABASE_ARGUMENTS: Final = ("database", "dbname", "db")
 _SETTING_ARGUMENTS: Final = ("options", "server_settings", "init_command")
 _TENANT_SETTING: Final = re.compile(r"search_path|role\b|\buse\s|(?<!@)@\w|\w\.\w+(?:':|=)", re.IGNORECASE)
 """Matches the choice of a schema or role, or a custom variable such as `app.tenant` or `@tenant`."""
@@ -20,12 +21,19 @@ _HARMLESS_PACKAGES: Final = frozenset(
     {"outlast", "sqlalchemy", "flask_sqlalchemy", "opentelemetry", "sentry_sdk", "ddtrace"}
 )
 
+_POSTGRESQL_ADVICE: Final = "To select a tenant, role or schema, use an after_begin listener on the sessionmaker"
+_MYSQL_ADVICE: Final = (
+    "To select a tenant's database, set schema_translate_map on the engine. To set a variable, run "
+    "SELECT @name := value in an after_begin listener on the sessionmaker"
+)
+
 _examined: Final[WeakSet[Engine]] = WeakSet()
 _reported: Final[set[str]] = set()
+_reported_databases: Final[set[tuple[object, object]]] = set()
 
 
-def report_skipped_setup(bind: Any) -> None:
-    """Logs each listener or connection argument of a sync or async engine once. They may be harmless."""
+def report_skipped_setup(bind: Any, connection: Connection) -> None:
+    """Logs each setting of a sync or async engine that the branch's `connection` lacks, once. It may be harmless."""
     engine = getattr(bind, "sync_engine", bind)
     # On SQLite, such listeners nearly always set pragmas that the participant sets anyway.
     if not isinstance(engine, Engine) or engine in _examined or engine.dialect.name == "sqlite":
@@ -34,24 +42,50 @@ def report_skipped_setup(bind: Any) -> None:
     if skipped := sorted(set(_setup_of(engine)) - _reported):
         _reported.update(skipped)
         _log.warning(
-            "branch.session() does not use the sessionmaker's engine, and therefore ignores %s. To select a "
-            "tenant, role or schema, use an after_begin listener on the sessionmaker",
+            "branch.session() does not use the sessionmaker's engine, and therefore ignores %s. %s",
             " and ".join(skipped),
+            _POSTGRESQL_ADVICE if engine.dialect.name == "postgresql" else _MYSQL_ADVICE,
         )
+    _report_other_database(engine, connection)
+
+
+def _report_other_database(engine: Engine, connection: Connection) -> None:
+    """Only warns, because tests often run an application's sessionmaker against a database with another name."""
+    arguments = _connection_arguments(engine)
+    wanted = next((arguments[name] for name in _DATABASE_ARGUMENTS if arguments.get(name)), engine.url.database)
+    actual = getattr(connection.connection.driver_connection, "database_name", None)  # SQLite has none
+    if not wanted or actual in (None, wanted) or (wanted, actual) in _reported_databases:
+        return
+    _reported_databases.add((wanted, actual))
+    _log.warning(
+        "the sessionmaker's engine connects to the database %r, but branch.session() runs in the participant's "
+        "database, %r. If each tenant has its own database, run a participant for each of them",
+        wanted,
+        actual,
+    )
 
 
 def _setup_of(engine: Engine) -> Iterator[str]:
-    for events, names in ((engine.dispatch, _ENGINE_EVENTS), (engine.pool.dispatch, _POOL_EVENTS)):
+    for events, names in (
+        (engine.dispatch, _ENGINE_EVENTS),
+        (engine.pool.dispatch, _POOL_EVENTS),
+        (engine.dialect.dispatch, ("do_connect",)),
+    ):
         for name in names:
             for registered in getattr(events, name):
                 listener = _unwrapped(registered)
                 if str(getattr(listener, "__module__", "")).partition(".")[0] not in _HARMLESS_PACKAGES:
                     yield f"its {name} listener {getattr(listener, '__name__', type(listener).__name__)}"
-    # SQLAlchemy has no public accessor for `connect_args`.
-    arguments = _closure_of(getattr(engine.pool, "_creator", None)).get("cparams", {})
+    arguments = _connection_arguments(engine)
     for name in _SETTING_ARGUMENTS:
         if _TENANT_SETTING.search(str(arguments.get(name, ""))):
             yield f"its connection argument {name!r}"
+
+
+def _connection_arguments(engine: Engine) -> Mapping[str, Any]:
+    """The driver's arguments, from the URL and from `connect_args`. SQLAlchemy has no public accessor for them."""
+    arguments: Mapping[str, Any] = _closure_of(getattr(engine.pool, "_creator", None)).get("cparams", {})
+    return arguments
 
 
 def _unwrapped(listener: Any) -> Any:

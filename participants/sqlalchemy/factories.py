@@ -9,6 +9,7 @@ from sqlalchemy.orm import Session, scoped_session
 from .branch_session import BranchSession
 from .engine_setup import report_skipped_setup
 from .local_settings import watch_local_settings
+from .schema_maps import watch_schema_map
 from .second_sessions import watch_for_second_sessions
 from .session_block import SessionBlock
 
@@ -18,16 +19,17 @@ if TYPE_CHECKING:
 
 def make_session(factory: Any, bind: Connection, block: SessionBlock) -> BranchSession:
     """The session of a plain function. Raises `TypeError` for an unsuitable factory."""
-    watch_for_second_sessions(bind, block)
-    watch_local_settings(bind, lambda: block.commits)
     if factory is None:
+        _watch(bind, block)
         return BranchSession(bind, block=block)
     if isinstance(factory, scoped_session):
         factory = factory.session_factory
     kind, options = _class_and_options(factory, Session, "a sessionmaker or a Session class in a plain function")
     if (engine := _flask_engine(kind, options)) is not None:
         options |= {"bind": engine, "replaced_engine": engine}
-    return _branch_class(kind)(bind=bind, block=block, **_options_for(bind, options))
+    options = _options_for(bind, options)
+    _watch(bind, block)
+    return _branch_class(kind)(bind=bind, block=block, **options)
 
 
 def make_async_session(factory: Any, bind: "AsyncConnection", block: SessionBlock) -> "AsyncSession":
@@ -35,9 +37,8 @@ def make_async_session(factory: Any, bind: "AsyncConnection", block: SessionBloc
     from sqlalchemy.ext.asyncio import AsyncSession  # needs greenlet, which SQLite does not
 
     assert bind.sync_connection is not None, "it has been started"
-    watch_for_second_sessions(bind.sync_connection, block)
-    watch_local_settings(bind.sync_connection, lambda: block.commits)
     if factory is None:
+        _watch(bind.sync_connection, block)
         return AsyncSession(bind, expire_on_commit=False, sync_session_class=BranchSession, block=block)
     wanted = "an async_sessionmaker or an AsyncSession class in an async function"
     kind, options = _class_and_options(factory, AsyncSession, wanted)
@@ -45,6 +46,7 @@ def make_async_session(factory: Any, bind: "AsyncConnection", block: SessionBloc
     inner = options.pop("sync_session_class", None) or kind.sync_session_class
     inner_kind, inner_options = _class_and_options(inner, Session, "a Session class as the sync_session_class")
     options = _options_for(bind.sync_connection, inner_options | options)
+    _watch(bind.sync_connection, block)
     session: AsyncSession = kind(bind=bind, sync_session_class=_branch_class(inner_kind), block=block, **options)
     return session
 
@@ -55,6 +57,13 @@ def needs_final_commit(session: Session) -> bool:
         return True
     # Even reading an expired attribute after a commit begins a new transaction.
     return session.in_transaction() and not session.has_only_read()
+
+
+def _watch(bind: Connection, block: SessionBlock) -> None:
+    """Starts the checks of the session's connection. Call it once `bind` has the options of the engine."""
+    watch_for_second_sessions(bind, block)
+    watch_local_settings(bind, lambda: block.commits)
+    watch_schema_map(bind, lambda: block.commits)
 
 
 def _class_and_options(factory: Any, base: type, wanted: str) -> tuple[Any, dict[str, Any]]:
@@ -84,7 +93,7 @@ def _options_for(bind: Connection, options: dict[str, Any]) -> dict[str, Any]:
     """The factory's options without its engine. Gives `bind` the engine's schema names, which select the tables."""
     engine = options.pop("bind", None)
     if engine is not None:
-        report_skipped_setup(engine)
+        report_skipped_setup(engine, bind)
         if "isolation_level" not in (options.get("execution_options") or ()):  # the session checks its own option
             _require_isolation_of(engine, bind)
         if schemas := engine.get_execution_options().get("schema_translate_map"):

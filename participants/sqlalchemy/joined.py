@@ -33,6 +33,7 @@ from sqlalchemy.orm.collections import collection_adapter
 from .connection_events import listen_on
 from .local_settings import watch_local_settings
 from .lost_savepoints import report_lost_savepoints
+from .schema_maps import watch_schema_map
 from .unexpired import note_skipped_expiry
 
 
@@ -103,6 +104,7 @@ class JoinedSession:
         listen_on(connection, "rollback", rolled_back)
         report_lost_savepoints(connection)
         watch_local_settings(connection, lambda: self._commits)
+        watch_schema_map(connection, lambda: self._commits)
         joined = {
             "bind": connection,
             "join_transaction_mode": "create_savepoint",

@@ -120,6 +120,11 @@ class AsyncpgConnection:
         self.commit, self.rollback = self.block.commit, self.block.rollback
         self.is_closed = connection.is_closed
 
+    @property
+    def database_name(self) -> str:
+        """The name of the participant's database."""
+        return str(self._connection._params.database)  # noqa: SLF001  # the public way needs a round trip
+
     def __getattr__(self, name: str) -> Any:
         return getattr(self._branch.connection, name)
 
@@ -234,6 +239,7 @@ class AsyncmyConnection:
     def __init__(self, branch: Any, runs: Any) -> None:
         self.branch, self.runs = branch, runs
         self.database = None if runs is None else runs.address
+        self.database_name = None if runs is None else runs.address.database
         self.url = f"{dialect_name(branch.flavor, self.database)}+asyncmy://"
         self.cursor = partial(_Cursor, self)
         self.block = SessionBlock(branch, _MariaDbSavepoints(branch))

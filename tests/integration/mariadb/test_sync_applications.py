@@ -450,7 +450,7 @@ def test_any_cursor_class_and_binary_results_work(bank, dial, driver, monkeypatc
 
 
 def test_changing_the_database_aborts(bank, dial):
-    with pytest.raises(TransactionAborted, match="has left its database"), bank.enlisted(dial()) as connection:
+    with pytest.raises(TransactionAborted, match="current database changed"), bank.enlisted(dial()) as connection:
         run(connection, TAKE.format("ann"))
         connection.select_db("information_schema")
     assert_only_the_next_transaction_commits(bank, dial)

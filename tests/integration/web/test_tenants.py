@@ -1,12 +1,12 @@
 """Applications that select a tenant on PostgreSQL get the same tenant in a branch, or a warning."""
 
 import pytest
-from sqlalchemy import event, func, text
+from sqlalchemy import Column, Integer, MetaData, Table, event, func, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
 from outlast import TransactionAborted
 from outlast.participants.postgres import advisory_locks
-from outlast.participants.sqlalchemy import application, engine_setup, local_settings
+from outlast.participants.sqlalchemy import application, engine_setup, local_settings, schema_maps
 from tests.support.accounts import address_of
 from tests.support.application_contract import client, gate, served
 from tests.support.postgres_bank import bank
@@ -24,6 +24,8 @@ LOCAL_A, LOCAL_B = (f"SELECT set_config('app.tenant', '{tenant}', true)" for ten
 @pytest.fixture(autouse=True)
 def forget_warnings():
     engine_setup._reported.clear()
+    engine_setup._reported_databases.clear()
+    schema_maps._warn.cache_clear()
     for warn in (advisory_locks._warn, local_settings._warn, application._warn_of_separate_transaction):
         warn.cache_clear()
 
@@ -163,7 +165,9 @@ async def test_settings_that_outlive_a_commit_are_reported_in_an_operation(bench
     assert "neither resets SET LOCAL" in caplog.text
 
 
-@pytest.mark.parametrize("setup", [None, "server_settings", "begin", "before_cursor_execute", "connect", "checkout"])
+@pytest.mark.parametrize(
+    "setup", [None, "server_settings", "begin", "before_cursor_execute", "connect", "do_connect", "checkout"]
+)
 @pytest.mark.parametrize("named", [False, True])
 async def test_an_operation_reports_the_engine_setup_that_it_skips(bench, caplog, setup, named):
     def select_tenant(*_, **__): ...
@@ -190,3 +194,49 @@ async def test_a_session_lock_in_an_enlisted_session_is_reported(client, engine,
     async with client.transaction(wait="ended") as tx, tx.enlist("bank", engine) as session:
         await session.execute(text(f"SELECT {lock}(7)"))
     assert ("session-level advisory lock" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("database", ["test", "acme"])
+async def test_an_operation_reports_an_engine_of_another_database(bench, caplog, database):
+    engine = create_async_engine(address_of(bench.dsn).set(database=database))
+
+    async def pay(branch):
+        async with branch.session(async_sessionmaker(engine)) as session:
+            await session.execute(text(PAY))
+
+    assert await run_as(bench, ROLES[0], pay) is None
+    assert ("runs in the participant's database, 'test'" in caplog.text) == (database == "acme")
+
+
+SCHEMA_MAP = {"schema_translate_map": {None: "public"}}
+MAP_USES = pytest.mark.parametrize(("set_on", "warns"), [("first", True), ("both", False), ("engine", False)])
+
+
+async def write_twice(session, set_on):
+    """set_on: which of the session's two transactions set the map, unless the engine has it."""
+    account = Table("account", MetaData(), Column("balance", Integer))
+    for transaction in ("first", "second"):
+        if set_on in (transaction, "both"):
+            await session.connection(execution_options=SCHEMA_MAP)
+        await session.execute(account.update().values(balance=7))
+        await session.commit()
+
+
+@MAP_USES
+async def test_a_schema_map_that_outlives_a_commit_is_reported(client, engine, caplog, set_on, warns):
+    source = engine.execution_options(**SCHEMA_MAP) if set_on == "engine" else engine
+    async with client.transaction(wait="ended") as tx, tx.enlist("bank", source) as session:
+        await write_twice(session, set_on)
+    assert ("does not reset the map" in caplog.text) == warns
+
+
+@MAP_USES
+async def test_a_schema_map_that_outlives_a_commit_is_reported_in_an_operation(bench, caplog, set_on, warns):
+    engine = create_async_engine(address_of(bench.dsn), execution_options=SCHEMA_MAP if set_on == "engine" else {})
+
+    async def write(branch):
+        async with branch.session(async_sessionmaker(engine)) as session:
+            await write_twice(session, set_on)
+
+    assert await run_as(bench, ROLES[0], write) is None
+    assert ("does not reset the map" in caplog.text) == warns
