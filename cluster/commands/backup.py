@@ -176,6 +176,16 @@ def document(file: Path, header: CopyHeader, size: int) -> dict[str, Any]:
     return {**header.to_plain(), "made_at": _made_at(header), "file": str(file), "bytes": size}
 
 
+def _cutoff(header: CopyHeader) -> str:
+    """When the backup's data ends. Operators audit their own data from that time on."""
+    if header.certain:
+        return f"the backup was taken at {_made_at(header)}"
+    return (
+        f"`outlast recover` wrote this backup at {_made_at(header)}, but the data in it ends earlier, with the last "
+        "usable log entry on the recovered disk"
+    )
+
+
 def _made_at(header: CopyHeader) -> str:
     return datetime.fromtimestamp(header.made_at / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
@@ -199,8 +209,8 @@ _QUIET_S: Final = 5.0
 """How long a reconciliation may take before the command names the participants that it is waiting for."""
 
 _LOST_REGISTRATIONS: Final = (
-    "the backup was taken at {made_at}. Participants and subscriptions that were added since then are lost, unless you "
-    "have registered them with the new cluster"
+    "Participants and subscriptions that were added since then are lost, unless you have registered them with the new "
+    "cluster"
 )
 
 _LOST_KEYS: Final = (
@@ -282,7 +292,7 @@ async def _restore(arguments: argparse.Namespace, caller: Caller, header: CopyHe
         file=sys.stderr if arguments.json else sys.stdout,
         flush=True,
     )
-    complain(_LOST_REGISTRATIONS.format(made_at=_made_at(header)), OK)
+    complain(f"{_cutoff(header)}. {_LOST_REGISTRATIONS}", OK)
     complain(_LOST_KEYS, OK)
     complain(_LOST_ANSWERS, OK)
     complain(_REPEATED_EVENTS, OK)

@@ -37,9 +37,10 @@ def check_arguments(command: argparse.ArgumentParser) -> None:
         "--payload",
         default="null",
         metavar="JSON",
-        help="work that succeeds about 300 times; {n} is replaced with a unique number for each branch",
+        help="a payload that the participant always accepts. The check sends it about 300 times, and replaces {n} "
+        "with a unique number each time",
     )
-    command.add_argument("--refused", metavar="JSON", help="work that the participant refuses")
+    command.add_argument("--refused", metavar="JSON", help="a payload that the participant refuses")
     command.add_argument(
         "--look", type=a_text, metavar="COMMAND", help="a shell command that prints one number that the work changes"
     )

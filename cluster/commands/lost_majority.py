@@ -115,7 +115,7 @@ def examine(config: NodeConfig) -> Remains:
             check_cluster_name(config.cluster, reader.whole_log)
         if not log.voter and log.committed <= 1:
             return Remains(
-                config=config, trouble="it rejoined with an empty disk and has received nothing from the other nodes"
+                config=config, trouble="it started with an empty disk and has received no data from the other nodes"
             )
         if generation > 1 and not ledger.epoch_base:
             # Treating this empty log as the full history would abort transactions that the backup has as committed.
@@ -157,8 +157,8 @@ def choose(remains: Sequence[Remains], nodes: int) -> Remains:
         )
     if len(lists) < 2 and len(voters) > nodes // 2:
         raise ProcessTrouble(
-            f"{len(voters)} of {nodes} nodes have their logs, which is a majority: nothing is lost. Start them, and "
-            "rejoin the others with `outlast members rejoin` (`outlast help OPERATIONS`)"
+            f"{len(voters)} of {nodes} nodes have their logs, which is a majority, so no recovery is needed. Start "
+            "those nodes. If another node has lost its disk, use `outlast members rejoin` (`outlast help OPERATIONS`)"
         )
     if not usable:
         said = "; ".join(each.describe() for each in remains)

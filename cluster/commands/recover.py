@@ -33,10 +33,10 @@ from .terminal import FAILED, OK, UNKNOWN, complain, print_json
 _PROBE_S: Final = 2.0
 
 _MAY_BE_LOST = (
-    "later entries are missing, and will be reconciled with the participants. A commit that no participant has "
-    "applied yet may become an abort, even if a client was told that it committed. Later transactions that have "
-    "already ended everywhere are lost, along with their idempotency keys. Open sagas may lose their deadlines "
-    "(`outlast help BACKUP`)"
+    "This node may lack the newest log entries, so the new cluster will ask the participants about missing "
+    "transactions. If no participant has applied a missing commit, it may become an abort, even if a client was told "
+    "that it committed. Missing transactions that have already ended may be unrecoverable, and their idempotency keys "
+    "are lost. Open sagas may lose their deadlines (`outlast help BACKUP`)"
 )
 
 
@@ -97,7 +97,7 @@ def _tell(arguments: argparse.Namespace, remains: list[Remains], chosen: Remains
     for each in remains:
         _say(arguments, each.describe())
     source = "best node to recover from" if len(remains) > 1 else "node to recover from"
-    _say(arguments, f"{source}: {chosen.config.node}. {_MAY_BE_LOST[0].upper()}{_MAY_BE_LOST[1:]}")
+    _say(arguments, f"{source}: {chosen.config.node}. {_MAY_BE_LOST}")
 
 
 def _moved(config: NodeConfig, aside: Path) -> str:
@@ -138,8 +138,8 @@ async def _recover_local(arguments: argparse.Namespace) -> int:
         ) from error
     if cluster.running:
         raise ProcessTrouble(
-            f"still running: {', '.join(cluster.running)}. Stop these nodes with `outlast kill` before recovering or, "
-            "if they are a majority, rejoin the others with `outlast members rejoin`"
+            f"cannot recover while nodes are still running: {', '.join(cluster.running)}. If a majority of the disks "
+            "is lost, stop these nodes with `outlast kill`. Otherwise, use `outlast members rejoin` instead"
         )
     configs = cluster.configs
     remains = [examine(config) for config in configs]
@@ -216,7 +216,7 @@ def _recover_one(arguments: argparse.Namespace) -> int:
     if intact:
         complain(
             f"warning: the cluster needs no recovery, because a majority ({', '.join(intact)}) still has its data. "
-            "Start those nodes, and let the others rejoin (`outlast help OPERATIONS`)",
+            "Start any stopped nodes, and rejoin any node that has lost its disk (`outlast help OPERATIONS`)",
             OK,
         )
     _check_separate_log(

@@ -56,19 +56,19 @@ async def _rehearse(sandbox: Sandbox, lines: Iterable[str], but_for: Collection[
     for number, line in enumerate(lines, 1):
         if not line.strip():
             continue
-        payload, name = line.encode(), "others"
+        payload, name = line.encode(), "(skipped)"
         try:
             undo, name = sandbox.operations.taken_back_by(payload)
             if sandbox.operations.undoes_refused(payload, undo):
                 raise Refuse("undo_refused: it may call other services, so it was not run")
             attempted.add(name)
-            outcome = "undone, but not tested with concurrent work"
+            outcome = "compensated correctly, but not tested with a concurrent transaction"
             # Interleaving the same payload detects a compensation that writes back old values. Interleaving a different
             # payload detects one that reverts other transactions' changes.
             for other in dict.fromkeys((payload, before.get(name, payload))):
                 with suppress(NotTried):  # some payloads only work once
                     changed = await rehearse_in(sandbox, payload, [other], but_for, but_for)
-                    outcome = "undone" if changed else "not tested, because the operation changed no row"
+                    outcome = "compensated correctly" if changed else "not tested, because the operation changed no row"
             before[name] = payload
         except Refuse as refusal:
             outcome = f"refused ({one_line(str(refusal))})"
@@ -77,13 +77,17 @@ async def _rehearse(sandbox: Sandbox, lines: Iterable[str], but_for: Collection[
         except (Unavailable, Misconfigured):
             raise
         except (Exception, SystemExit) as error:  # noqa: BLE001  # report any failure, and go on to the next payload
-            outcome = "undone incorrectly"
+            # An exception may come from the operation itself, before any compensation has run.
+            outcome = (
+                "compensated incorrectly" if isinstance(error, WrongUndo) else "failed with an unhandled exception"
+            )
             if name not in wrong:
-                say(f"line {number}: {error if isinstance(error, WrongUndo) else repr(error)}")
+                say(f"line {number}: {_explained(error)}")
             wrong.add(name)
         found[name, outcome].append(number)
     for (name, outcome), numbers in sorted(found.items()):
-        say(f"{name}: {len(numbers)} {outcome}, first on line {numbers[0]}")
+        payloads, where = ("payload", "on") if len(numbers) == 1 else ("payloads", "starting on")
+        say(f"{name}: {len(numbers)} {payloads} {outcome}, {where} line {numbers[0]}")
     if not (before or wrong):
         return complain("no compensation was tested", FAILED)
     if invalid:
@@ -93,3 +97,11 @@ async def _rehearse(sandbox: Sandbox, lines: Iterable[str], but_for: Collection[
     if untested := sorted(attempted - before.keys() - wrong):
         return complain(f"every payload of {', '.join(untested)} was refused, so its compensation never ran", FAILED)
     return FAILED if wrong else OK
+
+
+def _explained(error: BaseException) -> str:
+    if not isinstance(error, WrongUndo):
+        return repr(error)
+    if error.data_differs:
+        return f"{error}\nIf a difference is intended, name its column or table with --but-for."
+    return str(error)

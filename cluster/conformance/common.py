@@ -31,7 +31,7 @@ async def first_run(player: Player, protocol: Protocol) -> None:
         response = await player.send(protocol.work, branch)
     except Unsupported:
         if protocol is SAGAS and (change := await player.look() - before):
-            player.transcript.append(f"--look has changed by {change:f}")
+            player.transcript.append(f"the output of --look changed by {change:f}")
             raise Broken(
                 Rule.RESPONSES,
                 "a step that has run gets status 200. After a 404, 405 or 501, a node never compensates the step",
@@ -41,7 +41,7 @@ async def first_run(player: Player, protocol: Protocol) -> None:
         player.new_epoch(response.answer.epoch + 1)
         raise Broken(Rule.CLUSTERS, "the first message of a new cluster is accepted, whatever its epoch")
     if isinstance(response.answer, Refused):
-        raise Skipped(f"the participant refuses the payload in a {protocol.work} ({response.answer.reason})")
+        raise Skipped(f"the participant refused the `{protocol.work}` request ({response.answer.reason})")
     player.reserves |= isinstance(response.answer, Prepared) and response.answer.reserved
     if response.word == "prepared":
         await player.expect(Rule.DECISIONS, "committed", "commit", branch)

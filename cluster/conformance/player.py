@@ -293,7 +293,8 @@ class Player:
                     why = f"{response.status} {json.dumps(response.body, default=str):.200} ({error})"
                 if invalid >= _INVALID_RESPONSES or time.monotonic() - began_s >= timeout_s:
                     self.transcript.append(f"{shown} -> {why}")
-                    raise Broken(Rule.RESPONSES, "a documented response; a node would retry this forever") from error
+                    expected = "a documented response" if invalid else "a final response within --timeout"
+                    raise Broken(Rule.RESPONSES, f"{expected}; a node would keep retrying this request") from error
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
@@ -312,8 +313,9 @@ class Player:
         is_exact = all(number == number.to_integral_value() for number in (before, change, wanted))
         smallest_unit = min((abs(unit) for unit in self.units.values() if unit), default=Decimal(0))
         if abs(change - wanted) > (0 if is_exact else _ROUNDING * smallest_unit):
-            self.transcript.append(f"--look has changed by {change:f}")
-            raise Broken(rule, f"--look changes by {wanted:f}" if wanted else "--look does not change")
+            self.transcript.append(f"the output of --look changed by {change:f}")
+            expected = f"changes by {wanted:f}" if wanted else "does not change"
+            raise Broken(rule, f"the output of --look {expected}")
 
     # ------------------------------------------------------------------------------------------------ cleaning up
 

@@ -101,7 +101,7 @@ class Report:
         yield "Not checked:"
         for why, rules in self.unchecked.items():
             yield f"  {named(rules)}: {why}" if rules else f"  {why}"
-        yield f"  in any run: {NEVER_CHECKED}"
+        yield f"  never checked by this command: {NEVER_CHECKED}"
         yield ""
         unfinished = " The check did not finish." if self.error or self.interrupted else ""
         verdict = f"Broken: {named(set(self.broken))}." if self.findings else "No rule was broken."

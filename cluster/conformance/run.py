@@ -89,7 +89,7 @@ class _Run:
                 await self._first_run(protocol, node)
             if not player.accepted and not self.report.findings:
                 reasons = "; ".join(why for why, rules in self.report.unchecked.items() if rules)
-                raise CannotCheck(f"nothing can be checked: {reasons}. Check the URL and --payload")
+                raise CannotCheck(f"no protocol could be checked. Skipped: {reasons}. Check the URL and --payload")
             cases = sorted(
                 (case for protocol in player.accepted for case in _cases(player, protocol, node)),
                 # Clusters come first, because all later cases raise the epoch and the floor. Large gids come last,
@@ -181,7 +181,7 @@ def _cases(player: Player, protocol: Protocol, node: StandInNode | None) -> Iter
     yield case("clusters", f"a {work} from a second cluster", Rule.CLUSTERS, shared(common.two_clusters))
     for order in orders.orders(protocol, accepted):
         play = partial(orders.in_order, player, protocol, order)
-        yield Case(f"{protocol.name}: every order", ", ".join(order), protocol, basics, play, order=order)
+        yield Case(f"{protocol.name}: message ordering", ", ".join(order), protocol, basics, play, order=order)
     if protocol is SAGAS or player.reserves:
         # This precedes the overlapping messages, which include such a rollback and would blame the locking.
         rule = Rule.COMPENSATION if protocol is SAGAS else Rule.DECISIONS

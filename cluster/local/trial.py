@@ -172,9 +172,12 @@ def rehearse(
 class WrongUndo(AssertionError):
     """An operation's compensation is faulty."""
 
+    data_differs = False
+    """Whether the compensation ran, but did not restore the data."""
+
 
 class NotTried(WrongUndo):
-    """The other operations were refused, so the compensation could not be tested with concurrent work."""
+    """The other operations were refused, so the compensation could not be tested with a concurrent transaction."""
 
 
 async def rehearse_in(
@@ -213,7 +216,8 @@ async def rehearse_in(
 
     def compare(found: Changes, wanted: Changes, again: Changes, when: str = "") -> None:
         if lines := [f"\n  {line}{when}" for line in _left(found, wanted, again, but_for, may_leave)]:
-            wrong = WrongUndo(f"{name} leaves changes behind:{''.join(lines)}")
+            wrong = WrongUndo(f"{name} does not restore the data:{''.join(lines)}")
+            wrong.data_differs = True
             wrong.add_note("If this is intended, list the columns in `but_for`, or the tables in `may_leave`.")
             raise wrong
 
@@ -230,9 +234,9 @@ async def rehearse_in(
             if refusal.retryable:
                 continue  # `other` would be retried after the compensation
             why = f"the other operation was refused: {refusal}. Pass a different payload in `meanwhile`"
-            raise NotTried(f"{name} was not tested with concurrent work, because {why}") from refusal
+            raise NotTried(f"{name} was not tested with a concurrent transaction, because {why}") from refusal
         if wanted is not None:
-            compare(found, wanted, await after(other, then=None), ", with concurrent work")
+            compare(found, wanted, await after(other, then=None), ", after a concurrent transaction")
     return changed
 
 

@@ -16,8 +16,8 @@ _INTERVAL_S: Final = 60.0
 _LINES_PER_INTERVAL: Final = 20
 
 _WORK: Final[Mapping[type[Request], str]] = {
-    Commit: "the confirm of branch",
-    Abort: "the cancel of branch",
+    Commit: "the confirmation of branch",
+    Abort: "the cancellation of branch",
     Do: "the operation or event handler in step",
     Undo: "the compensation of step",
 }

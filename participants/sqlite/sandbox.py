@@ -23,7 +23,7 @@ from .schema import OWN_PREFIX, Table, Value, read_tables
 from .scripts import run_first
 from .work import SqliteSettings, TransactionLost, Worker
 
-_GIVEN: Final = "the next number"
+_GIVEN: Final = "<generated>"
 """Replaces the generated key of a new row in comparisons, because its value depends only on the order of inserts."""
 
 

@@ -399,6 +399,8 @@ class Worker:
             why = f"{name}: an operation may only read and change rows"
             if action == apsw.SQLITE_PRAGMA:
                 why += f", but it ran PRAGMA {first}"
+            elif action == apsw.SQLITE_TRANSACTION:
+                why += f", but it ran {first}"
         self._denied = self._denied or why
         return apsw.SQLITE_DENY
 

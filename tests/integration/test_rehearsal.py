@@ -173,7 +173,7 @@ DELETE = (
 COUNT_DOWN = "UPDATE tally SET charges = charges - 1 WHERE account = :name"
 UNDO = (GIVE_BACK, *DELETE, COUNT_DOWN)
 
-OTHERS = ", with concurrent work"
+OTHERS = ", after a concurrent transaction"
 
 BAD = {
     "forgets a row": ((GIVE_BACK, DELETE[0], COUNT_DOWN), r"charge: a row is left: number=.*, id=.*, cents=5$"),
@@ -212,7 +212,7 @@ def test_a_bad_undo_is_found_by_table_and_column(kind: Kind, what: str) -> None:
     with pytest.raises(AssertionError) as caught:
         rehearse(kind.source, kind.operations(DO, undo), PAY)
     first, *lines = str(caught.value).splitlines()
-    assert first == "the undo of pay leaves changes behind:"
+    assert first == "the undo of pay does not restore the data:"
     assert any(re.search(f"^  {expected}", line) for line in lines), lines
     # Two of them are right as long as nobody else works.
     with nullcontext() if expected.endswith(f"{OTHERS}$") else pytest.raises(AssertionError):
@@ -315,7 +315,9 @@ def test_refusals_of_concurrent_operations_are_reported(kind: Kind) -> None:
     """A payload that works only once is not tried while others work, and the test has to say what they do."""
     once = (*DO, "INSERT INTO tally VALUES ('once', :cents)")
     operations = kind.operations(once, (*UNDO, "DELETE FROM tally WHERE account = 'once'"))
-    with pytest.raises(AssertionError, match=r"pay was not tested with concurrent work, .*: constraint.*`meanwhile`"):
+    with pytest.raises(
+        AssertionError, match=r"pay was not tested with a concurrent transaction, .*: constraint.*`meanwhile`"
+    ):
         rehearse(kind.source, operations, PAY)
     operations.operation("other")(kind.runs(*DO))
     rehearse(kind.source, operations, PAY, meanwhile=[PAY | {"op": "other"}])

@@ -106,18 +106,18 @@ def test_payloads_from_a_file(
     (tmp_path / "payloads").write_bytes("\r\n".join(PAYLOADS).encode())
     assert main(words) == 0
     assert capsys.readouterr().out.splitlines() == [
-        "call: 1 refused (undo_refused: it may call other services, so it was not run), first on line 5",
-        "charge: 1 refused (unknown_account), first on line 4",
-        "charge: 1 undone, first on line 3",
-        "charge: 1 undone, but not tested with concurrent work, first on line 1",
-        "others: 1 refused (not_undoable: tell has no undo), first on line 6",
+        "(skipped): 1 payload refused (not_undoable: tell has no undo), on line 6",
+        "call: 1 payload refused (undo_refused: it may call other services, so it was not run), on line 5",
+        "charge: 1 payload compensated correctly, on line 3",
+        "charge: 1 payload compensated correctly, but not tested with a concurrent transaction, on line 1",
+        "charge: 1 payload refused (unknown_account), on line 4",
     ]
     assert called == []
 
     (tmp_path / "payloads").write_text("{oops")
     assert main(words) == 1
     told = capsys.readouterr()
-    assert "others: 1 refused (bad_payload: " in told.out
+    assert "(skipped): 1 payload refused (bad_payload: " in told.out
     assert "no compensation was tested" in told.err
 
     for line in ("[", PAYLOADS[2] + ",", '{"op":"chrage"}', '{"op":"charge"}'):
@@ -133,6 +133,18 @@ def test_payloads_from_a_file(
     (tmp_path / "payloads").write_text(PAYLOADS[2] + '\n{"op":"decline"}')
     assert main(words) == 1
     assert "every payload of decline was refused" in capsys.readouterr().err
+
+    @operations.operation("crash")
+    def crash(branch: Any) -> None:
+        raise KeyError("price")
+
+    operations.undo("crash")(call_off)
+    (tmp_path / "payloads").write_text('{"op":"crash"}')
+    assert main(words) == 1
+    assert capsys.readouterr().out.splitlines() == [
+        "line 1: KeyError('price')",
+        "crash: 1 payload failed with an unhandled exception, on line 1",
+    ]
 
 
 def test_the_first_bad_undo_of_a_file_is_shown(
@@ -156,9 +168,10 @@ def test_the_first_bad_undo_of_a_file_is_shown(
     words += ["--rehearse", tmp_path / "payloads"]
     assert main([*map(str, words)]) == 1
     assert capsys.readouterr().out.splitlines() == [
-        "line 2: the undo of pay leaves changes behind:",
+        "line 2: the undo of pay does not restore the data:",
         "  account: balance_cents is 0 and should be 5000 (account='ann')",
-        "pay: 2 undone incorrectly, first on line 2",
+        "If a difference is intended, name its column or table with --but-for.",
+        "pay: 2 payloads compensated incorrectly, starting on line 2",
     ]
     assert main([*map(str, words), "--but-for", "balance_cents"]) == 0
 

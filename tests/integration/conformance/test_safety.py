@@ -84,7 +84,7 @@ async def constant():
 @pytest.mark.parametrize(
     ("stock", "changes", "error"),
     [
-        (0, {}, "nothing can be checked: two-phase commit, because the participant refuses the payload"),
+        (0, {}, "Skipped: two-phase commit, because the participant refused the `prepare` request"),
         (5, {}, "the participant has begun to refuse the payload"),
         (1000, {"look": constant}, "--look prints the same number before and after prepare and commit"),
         (1000, {"refused": '{"quantity": 1}'}, "responds to the payload of --refused with prepared"),

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from outlast.cluster.cli import main
+from outlast.cluster.commands.backup import _cutoff
 from outlast.cluster.commands.lost_majority import (
     Remains,
     backup_name,
@@ -104,6 +105,8 @@ async def test_committed_entries_are_read_without_changing_the_directory(
     file = backup_name(tmp_path, 0)
     header = save_backup(remains[0], file, now_ms=5)
     assert not header.certain
+    assert "the data in it ends earlier" in _cutoff(header)
+    assert _cutoff(replace(header, certain=True)).startswith("the backup was taken at 1970-")
     reader = CopyReader()
     copy = Ledger("test")
     copy.restore(reader.feed(file.read_bytes()))()
@@ -118,7 +121,7 @@ async def test_a_node_that_rejoined_empty_is_not_a_recovery_source(tmp_path: Pat
     log = real_log(config)
     await log.start(Ledger("test"), lambda _: None)
     await log.stop()
-    with pytest.raises(ProcessTrouble, match="nothing to recover from: n1: it rejoined with an empty disk"):
+    with pytest.raises(ProcessTrouble, match="nothing to recover from: n1: it started with an empty disk"):
         choose([await asyncio.to_thread(examine, config)], 3)
 
 
