@@ -32,7 +32,7 @@ _WORDS: Final = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "W
 
 _ALTERNATIVES: Final = {
     "USE": ". To use a table in another database, write database.table, or set SQLAlchemy's schema_translate_map",
-    "SET": ". To set a user variable, run SELECT @name := value",
+    "SET": ". To set a user variable, run SELECT value INTO @name",
 }
 
 _WRITING_WORDS: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "CALL"})

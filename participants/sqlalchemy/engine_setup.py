@@ -24,7 +24,7 @@ _HARMLESS_PACKAGES: Final = frozenset(
 _POSTGRESQL_ADVICE: Final = "To select a tenant, role or schema, use an after_begin listener on the sessionmaker"
 _MYSQL_ADVICE: Final = (
     "To select a tenant's database, set schema_translate_map on the engine. To set a variable, run "
-    "SELECT @name := value in an after_begin listener on the sessionmaker"
+    "SELECT value INTO @name in an after_begin listener on the sessionmaker"
 )
 
 _examined: Final[WeakSet[Engine]] = WeakSet()
@@ -55,6 +55,9 @@ def _report_other_database(engine: Engine, connection: Connection) -> None:
     wanted = next((arguments[name] for name in _DATABASE_ARGUMENTS if arguments.get(name)), engine.url.database)
     actual = getattr(connection.connection.driver_connection, "database_name", None)  # SQLite has none
     if not wanted or actual in (None, wanted) or (wanted, actual) in _reported_databases:
+        return
+    schemas = engine.get_execution_options().get("schema_translate_map") or {}
+    if engine.dialect.name != "postgresql" and schemas.get(None) == wanted:  # in MySQL, a schema is a database
         return
     _reported_databases.add((wanted, actual))
     _log.warning(

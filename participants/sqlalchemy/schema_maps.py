@@ -28,7 +28,7 @@ class _Watch:
     """Remembers in which of the session's transactions the connection's map was set."""
 
     def __init__(self, engine_map: object, commits: Callable[[], int]) -> None:
-        self._engine_map, self._commits = engine_map or None, commits
+        self._engine_map, self._commits = engine_map, commits
         self._map: object = None
         self._commits_when_set: int | None = None
 
@@ -42,11 +42,16 @@ class _Watch:
     def _note_statement(
         self, _connection: Connection, _cursor: object, _sql: str, _parameters: object, context: Any, _many: bool
     ) -> None:
-        if self._commits_when_set == self._commits() or self._map == self._engine_map:
+        if self._commits_when_set == self._commits() or _entries(self._map) == _entries(self._engine_map):
             return
         is_write = context is not None and (context.isinsert or context.isupdate or context.isdelete)
         if is_write and (context.execution_options.get(_OPTION) or None) is self._map:
             _warn()
+
+
+def _entries(schemas: Any) -> dict[object, object]:
+    """The entries of a map, without the alias for the default schema that SQLAlchemy adds when it uses the map."""
+    return {name: schema for name, schema in (schemas or {}).items() if name != "_none"}
 
 
 @cache

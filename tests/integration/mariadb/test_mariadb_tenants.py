@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from sqlalchemy import create_engine, text
+from sqlalchemy import Column, Integer, MetaData, Table, create_engine, text
 from sqlalchemy.orm import sessionmaker
 
 from outlast.testing import trial
@@ -75,3 +75,16 @@ async def test_an_engine_of_another_database_is_reported(bench, caplog, named_in
 
     assert await run_as(bench, "step", pay) is None
     assert ("but branch.session() runs in the participant's database" in caplog.text) == (named_in is not None)
+
+
+async def test_a_schema_map_selects_the_tenants_database(bench, caplog):
+    options = {"schema_translate_map": {None: bench.tenant}}
+    engine = create_engine(f"mariadb+pymysql://localhost/{bench.tenant}", execution_options=options)
+
+    def empty_accounts(branch):
+        with branch.session(sessionmaker(engine)) as session:
+            session.execute(Table("account", MetaData(), Column("balance", Integer)).update().values(balance=0))
+
+    assert await run_as(bench, "step", empty_accounts) is None
+    assert await balances(bench) == (100, 0)
+    assert "branch.session()" not in caplog.text

@@ -208,23 +208,28 @@ async def test_an_operation_reports_an_engine_of_another_database(bench, caplog,
     assert ("runs in the participant's database, 'test'" in caplog.text) == (database == "acme")
 
 
-SCHEMA_MAP = {"schema_translate_map": {None: "public"}}
-MAP_USES = pytest.mark.parametrize(("set_on", "warns"), [("first", True), ("both", False), ("engine", False)])
+MAP_USES = pytest.mark.parametrize(
+    ("set_on", "warns"), [("first", True), ("first, second", False), ("engine", False), ("engine, first", False)]
+)
+
+
+def schema_map():
+    return {"schema_translate_map": {None: "public"}}
 
 
 async def write_twice(session, set_on):
-    """set_on: which of the session's two transactions set the map, unless the engine has it."""
+    """Writes in two transactions of the session, and sets the map in those that `set_on` names."""
     account = Table("account", MetaData(), Column("balance", Integer))
     for transaction in ("first", "second"):
-        if set_on in (transaction, "both"):
-            await session.connection(execution_options=SCHEMA_MAP)
+        if transaction in set_on:
+            await session.connection(execution_options=schema_map())
         await session.execute(account.update().values(balance=7))
         await session.commit()
 
 
 @MAP_USES
 async def test_a_schema_map_that_outlives_a_commit_is_reported(client, engine, caplog, set_on, warns):
-    source = engine.execution_options(**SCHEMA_MAP) if set_on == "engine" else engine
+    source = engine.execution_options(**schema_map()) if "engine" in set_on else engine
     async with client.transaction(wait="ended") as tx, tx.enlist("bank", source) as session:
         await write_twice(session, set_on)
     assert ("does not reset the map" in caplog.text) == warns
@@ -232,7 +237,7 @@ async def test_a_schema_map_that_outlives_a_commit_is_reported(client, engine, c
 
 @MAP_USES
 async def test_a_schema_map_that_outlives_a_commit_is_reported_in_an_operation(bench, caplog, set_on, warns):
-    engine = create_async_engine(address_of(bench.dsn), execution_options=SCHEMA_MAP if set_on == "engine" else {})
+    engine = create_async_engine(address_of(bench.dsn), execution_options=schema_map() if "engine" in set_on else {})
 
     async def write(branch):
         async with branch.session(async_sessionmaker(engine)) as session:
