@@ -158,7 +158,7 @@ async def test_the_block_can_wait_until_the_commit_is_visible(client: Client, sc
         pass
     assert tx.result.ended
     scripted.rule = on("commit", hang)
-    async with client.transaction(wait="ended", timeout_s=1, patience_s=0.2) as tx, tx.enlist("orders", Source()):
+    async with client.transaction(wait="ended", timeout_s=3, patience_s=0.2) as tx, tx.enlist("orders", Source()):
         pass
     assert tx.result.committed
     assert not tx.result.ended

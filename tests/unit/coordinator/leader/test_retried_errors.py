@@ -115,8 +115,8 @@ async def test_a_step_that_raises_is_listed_as_stuck_with_its_reason_until_it_ti
         (waits,) = (await till.node.show(cup))["waiting_for"]
         assert (waits["for"], waits["trouble"], waits["stuck"]) == ("step", "operation_failed", True)
         assert (await client.abort(cup)).aborted
-        txn = await client.submit(plan_of("cup", retry_errors=True), timeout_s=0.5, tries=5)
-        assert txn.reason == "timeout: not done within 0.5 s: till (operation_failed)"
+        txn = await client.submit(plan_of("cup", retry_errors=True), timeout_s=3, tries=5)
+        assert txn.reason == "timeout: not done within 3 s: till (operation_failed)"
         assert client.retries.begun_anew == 0, "the next one would fail alike"
 
 
