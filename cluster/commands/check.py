@@ -38,7 +38,7 @@ def check_arguments(command: argparse.ArgumentParser) -> None:
         default="null",
         metavar="JSON",
         help="a payload that the participant always accepts. The check sends it about 300 times, and replaces {n} "
-        "with a unique number each time",
+        "with a unique number for each branch",
     )
     command.add_argument("--refused", metavar="JSON", help="a payload that the participant refuses")
     command.add_argument(

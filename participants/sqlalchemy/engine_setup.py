@@ -1,4 +1,4 @@
-"""Warns if a sessionmaker's engine configures its connections, because `branch.session()` does not use that engine."""
+"""Warns if a sessionmaker's engine has its own database or connection setup, which `branch.session()` ignores."""
 
 import inspect
 import logging
