@@ -89,7 +89,7 @@ def test_the_rehearsal_passes_and_finds_what_the_page_shows(tmp_path, monkeypatc
     monkeypatch.setattr(wallet.operations._operations["pay_in"].after[After.UNDO], "function", empty)
     with pytest.raises(AssertionError) as caught:
         tests["test_the_undo_leaves_nothing_behind"]()
-    assert f"```\nAssertionError: {caught.value}\n```" in PAGE
+    assert f"```\n{caught.typename}: {caught.value}\n```" in PAGE
 
 
 class Club:
