@@ -12,6 +12,7 @@ connection          one connection, as the shared code uses it for records
 dsn                 parses the DSN
 dial                connects to the primary
 timelines           recognizes a former primary
+split_brain         pauses the participant while two servers accept writes
 pool                a lightweight connection pool
 branch              the object that an operation receives
 sync_branch         the object that a plain function receives in its thread

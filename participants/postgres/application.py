@@ -121,7 +121,7 @@ class Postgres:
             _unwrapped(connection)._top_xact = transaction  # noqa: SLF001
             transaction._state = TransactionState.STARTED  # noqa: SLF001
         except BaseException:
-            connection.terminate()
+            _terminate(connection)
             if pool is not None:
                 await pool.release(connection)
             raise
@@ -132,6 +132,12 @@ class Postgres:
 def _unwrapped(connection: Any) -> Any:
     """The connection behind a pool's proxy, or `connection` itself if it is not from a pool."""
     return getattr(connection, "_con", connection)
+
+
+def _terminate(connection: Any) -> None:
+    """Closes the connection. A pool's proxy would raise once its connection is lost, and hide the original error."""
+    if (driver := _unwrapped(connection)) is not None and not driver.is_closed():
+        driver.terminate()
 
 
 async def _timeouts_ms(connection: Any, pool: Any) -> Sequence[int | None]:
@@ -243,7 +249,7 @@ class PostgresWork(Enlisted):
             raise
         except BaseException:
             # The outcome is not known here. The server must not go on with the work when no client waits for it.
-            self.connection.terminate()
+            _terminate(self.connection)
             raise
         self._was_ended_by_prepare = True
 
@@ -260,11 +266,10 @@ class PostgresWork(Enlisted):
             # The transaction was ended without asyncpg's knowledge, so asyncpg cannot reuse the connection.
             if not self._has_tried_to_prepare:  # `prepare` raises its own error
                 _log.warning("%s", ENDED_IN_BLOCK)
-            self.connection.terminate()
+            _terminate(self.connection)
 
     def _break_off(self) -> None:
-        if self.is_connected:
-            self.connection.terminate()
+        _terminate(self.connection)
 
     async def _release(self) -> None:
         await asyncio.shield(self._pool.release(self.connection))

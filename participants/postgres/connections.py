@@ -33,6 +33,7 @@ from .dsn import address_of
 from .errors import HELD, is_loss, said, unavailable, was_cut_short
 from .names import identifier
 from .pool import LOST, Pool
+from .split_brain import SplitBrainWatch
 
 _log = logging.getLogger(__name__)
 
@@ -63,12 +64,14 @@ class Connections:
         self.workers = Pool(settings.work_connections, for_work.connect)
         self.finishers = Pool(settings.finish_connections, for_records.connect, given_up=self._end_later)
         self._ending: set[asyncio.Task[None]] = set()
+        self._watching: asyncio.Task[None] | None = None
 
     async def open(self) -> bool:
         """Connects, checks the server's settings, and creates missing tables. Raises `Misconfigured` or `Unavailable`.
 
         Returns whether the server has synchronous standbys.
         """
+        await self._stop_watching()
         address = address_of(self._dsn)
         self._dialer = Dialer(address, self._settings.connect_within_s)
         if address.unbound:
@@ -100,14 +103,23 @@ class Connections:
             )
         # Preparing the statements verifies that the tables have the expected columns.
         (await self._set_up({})).terminate()
+        if self._dialer.has_several_hosts:
+            self._watching = asyncio.create_task(SplitBrainWatch(self._dialer).run())
         return has_standbys
 
     async def close(self) -> None:
         """Closes all connections."""
         for task in self._ending:
             task.cancel()
+        await self._stop_watching()
         await self.workers.close()
         await self.finishers.close()
+
+    async def _stop_watching(self) -> None:
+        watching, self._watching = self._watching, None
+        if watching is not None:
+            watching.cancel()
+            await asyncio.wait([watching])
 
     async def _connect(self, settings: Mapping[str, str] = MappingProxyType({})) -> Any:
         try:

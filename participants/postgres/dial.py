@@ -14,6 +14,7 @@ import logging
 import ssl
 from collections.abc import Mapping
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import asyncpg
 
@@ -56,8 +57,11 @@ class Dialer:
         self._within_s = address.connect_within_s or within_s
         self._hosts = list(address.hosts)
         """The hosts, in the order in which they are tried."""
-        self._timelines = UsedTimelines()
+        self.timelines = UsedTimelines()
         self._reported: set[Host] = set()
+        self._connections: WeakKeyDictionary[Any, Timeline] = WeakKeyDictionary()
+        self.paused_because: str | None = None
+        """While this is set, `dial` fails."""
 
     @property
     def has_several_hosts(self) -> bool:
@@ -92,6 +96,8 @@ class Dialer:
 
         any_will_do: also accept a read-only server, if it is the only host.
         """
+        if (why := self.paused_because) is not None:
+            raise unreachable(why)
         try:
             connection, timeline = await (
                 self._first(session)
@@ -100,8 +106,21 @@ class Dialer:
             )
         except _OnlyReads:
             raise Misconfigured(ONLY_READS) from None
-        self._timelines.note(timeline)
+        if (why := self.paused_because or self.timelines.why_outdated(timeline)) is not None:  # it changed meanwhile
+            connection.terminate()
+            raise unreachable(why)
+        if timeline is not None:
+            if self.timelines.is_newer(timeline):
+                self.disconnect_older_than(timeline)
+            self._connections[connection] = timeline
+        self.timelines.note(timeline)
         return connection
+
+    def disconnect_older_than(self, promoted: Timeline) -> None:
+        """Closes the connections to the servers that the promoted one has replaced, even if they are in use."""
+        for connection, timeline in list(self._connections.items()):
+            if timeline.system == promoted.system and timeline.number < promoted.number:
+                connection.terminate()
 
     async def _first(self, session: Mapping[str, str]) -> _Opened:
         """Returns a connection to the first host that accepts writes."""
@@ -134,7 +153,7 @@ class Dialer:
 
     async def _try(self, host: Host, session: Mapping[str, str], wanted: str) -> _Opened:
         connection, timeline = await self._open(host, session, wanted)
-        if (why := self._timelines.why_outdated(timeline)) is not None:
+        if (why := self.timelines.why_outdated(timeline)) is not None:
             connection.terminate()
             if host not in self._reported:
                 self._reported.add(host)

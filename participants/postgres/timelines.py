@@ -78,6 +78,14 @@ class UsedTimelines:
         if timeline is not None:
             self._highest[timeline.system] = max(timeline.number, self._highest.get(timeline.system, 0))
 
+    def is_current(self, timeline: Timeline | None) -> bool:
+        """Whether this is the highest timeline that has been used."""
+        return timeline is not None and timeline.number == self._highest.get(timeline.system)
+
+    def is_newer(self, timeline: Timeline) -> bool:
+        """Whether this timeline belongs to a promoted standby of the server in use."""
+        return timeline.number > self._highest.get(timeline.system, timeline.number)
+
     def why_outdated(self, timeline: Timeline | None) -> str | None:
         """Returns why a server on this timeline must not be used, or None if it may be."""
         if timeline is None or timeline.number >= (highest := self._highest.get(timeline.system, 0)):

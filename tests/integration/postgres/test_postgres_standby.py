@@ -15,7 +15,8 @@ from outlast.cluster.lab.servers.server import server_folder
 from outlast.coordinator.protocol.messages import Acked, Done, Prepared, ReadOnly
 from outlast.participants.manager import Unavailable
 from outlast.participants.operations import Operations
-from outlast.participants.postgres import Misconfigured, PostgresManager
+from outlast.participants.postgres import Misconfigured, PostgresManager, split_brain
+from outlast.participants.postgres.application import Postgres
 from outlast.participants.postgres.checks import identity_of
 from outlast.participants.postgres.names import transaction_name
 from tests.support.postgres_bench import UPDATE, bench_on
@@ -415,8 +416,54 @@ async def test_a_former_primary_that_comes_back_is_not_used(caplog):
         await pair.stop()
 
 
+async def test_a_participant_pauses_while_two_servers_accept_writes(caplog, monkeypatch):
+    monkeypatch.setattr(split_brain, "CHECK_EVERY_S", 0.05)
+    monkeypatch.setattr("outlast.participants.postgres.dial.SURVEY_S", 60)
+    monkeypatch.setattr("outlast.participants.postgres.dial.STAGGER_S", 60)
+
+    async def until_paused(times):
+        async def has_paused():
+            return caplog.text.count("this participant has paused") == times
+
+        await eventually(has_paused, "the participant pauses")
+
+    pair = Pair()
+    try:
+        await pair.start()
+        async with bench_on(pair.primary.dsn("test"), through=pair.both) as bench:
+            for gid, account in ((first := bench.gid(), "ann"), (second := bench.gid(), "bob")):
+                assert isinstance(await bench.prepare(gid, op="pay", account=account, amount=1), Prepared)
+            await pair.primary.single("ALTER SYSTEM SET synchronous_standby_names = ''")
+            await pair.primary.single("SELECT pg_reload_conf()")
+            await pair.standby.single("SELECT pg_promote()")
+            await until_paused(1)
+            with pytest.raises(Unavailable, match="have diverged"):
+                await bench.commit(first)
+            assert await bench.balance("ann") == 100
+
+            await pair.standby.kill()  # as after a drill
+            assert await insist(bench.commit, first) == acked(first)
+            assert await bench.balance("ann") == 99
+
+            await pair.standby.start()
+            await until_paused(2)
+            await pair.primary.kill()  # as after a failover
+            bench.other = await asyncpg.connect(pair.standby.dsn("test"))
+            assert await insist(bench.commit, second) == acked(second)
+            assert await bench.balance("bob") == 99
+    finally:
+        await pair.stop()
+
+
 async def test_the_doctor_says_that_it_has_inspected_a_standby(pair):
     for dsn, codes in ((pair.standby.dsn("test"), ["read_only"]), (pair.both, [])):
         report = Report()
         judge(await look("db", dsn), report, cluster=None, known={}, limit_s=60)
         assert [each.code for each in report.findings if each.code in ("read_only", "votes_not_replicated")] == codes
+
+
+async def test_a_pooled_connection_that_is_lost_as_a_branch_begins_raises_the_drivers_error(pair):
+    async with asyncpg.create_pool(pair.primary.dsn("test"), min_size=1, max_size=1) as pool:
+        with pytest.raises((asyncpg.ConnectionDoesNotExistError, asyncpg.AdminShutdownError)):
+            await Postgres(pool).begin_within("c-1-1", "b", lambda: 60, "SELECT pg_terminate_backend(pg_backend_pid())")
+        assert await pool.fetchval("SELECT 1") == 1
