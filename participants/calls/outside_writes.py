@@ -39,13 +39,13 @@ _USE_THE_BRANCH: Final = "Use branch.execute() or branch.session()"
 
 _IF_INTENDED: Final = "If the write is intended, make it idempotent, and put it in `with outlast.outside_branch():`"
 
-_submitted_by: Final[ContextVar[RunningCall | None]] = ContextVar("submitted_by", default=None)
+_submitted_by: Final[ContextVar[RunningCall | None]] = ContextVar("outlast_submitted_by", default=None)
 """In a thread of a pool: the call that submitted the job which is running."""
 
 _started_by: Final[WeakKeyDictionary[threading.Thread, RunningCall]] = WeakKeyDictionary()
 """The call that started each thread, except for the threads of pools."""
 
-_submitting: Final = ContextVar("submitting", default=False)
+_submitting: Final = ContextVar("outlast_submitting", default=False)
 
 
 def watch_libraries() -> None:
@@ -168,7 +168,10 @@ def _check_django(cursor: Any, method: str, sql: object) -> None:
     if call is None or not _writes(method, sql):
         return
     through = f"through Django's connection {cursor.db.alias!r}"
-    advice = f"Use a function of outlast.django.Service(using={cursor.db.alias!r}), and write from its own thread"
+    advice = (
+        f"If a database router has chosen that database by mistake, check the current tenant. Otherwise, write in a "
+        f"function of outlast.django.Service(using={cursor.db.alias!r}), and not in a thread that the function starts"
+    )
     if call.over and call.failed:
         raise RuntimeError(f"{call.name} has failed or exceeded its time limit, so it may not write {through}")
     if call.over or call.writes is OutsideWrites.ALARMED or current_call.get() is None:

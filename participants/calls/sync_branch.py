@@ -28,6 +28,8 @@ class SyncBranch(Generic[_B]):
     def __init__(self, async_branch: _B, key: BranchId, bridge: Bridge) -> None:
         self.async_branch, self._bridge = async_branch, bridge
         self.gid, self.branch = key
+        self.before_sql: Callable[[], None] = lambda: None
+        """For adapters: is called in the application's thread before it uses the connection through this object."""
 
     @property
     def idempotency_key(self) -> str:
@@ -50,6 +52,14 @@ class SyncBranch(Generic[_B]):
         self, function: Callable[Concatenate[_B, _P], Awaitable[_T]], /, *arguments: _P.args, **options: _P.kwargs
     ) -> _T:
         """Awaits `function(async_branch, ...)` on the event loop, and returns its result. For reusing async helpers."""
+        if not self._bridge.on_loop:
+            self.before_sql()
+        return self.run_directly(function, *arguments, **options)
+
+    def run_directly(
+        self, function: Callable[Concatenate[_B, _P], Awaitable[_T]], /, *arguments: _P.args, **options: _P.kwargs
+    ) -> _T:
+        """For adapters: like `run`, but does not call `before_sql`."""
         work = partial(function, self.async_branch, *arguments, **options)
 
         async def intended() -> _T:
@@ -61,9 +71,11 @@ class SyncBranch(Generic[_B]):
     def _statement(self, method: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:
         if self._bridge.on_loop:
             return cast("_T", method(*arguments))
+        self.before_sql()
         return self._bridge.run(partial(method, *arguments))
 
     def _block(self, name: str, create: Callable[[], AbstractContextManager[_T]]) -> AbstractContextManager[_T]:
         if self._bridge.on_loop:
             return cast("AbstractContextManager[_T]", getattr(self.async_branch, name)())
+        self.before_sql()
         return TrackedSyncBlock(self._bridge.call, f"branch.{name}", create())

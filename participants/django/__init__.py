@@ -3,6 +3,8 @@
 service        `Service`, whose functions use the ORM in the transaction of their branch
 databases      turns an entry of `DATABASES` into a DSN and a resource manager
 lending        makes a branch Django's connection for the duration of one call
+connection_setup  sends `connection_created`, and selects the tenant for the branch's own SQL
+contexts       gives commit hooks the application's context variables
 driver         the base of the stand-ins for a driver's connection
 on_postgres    the stand-in for psycopg
 postgres_statements  splits a script into its statements

@@ -9,7 +9,7 @@ from ..calls.tracking import statement
 
 
 class Bridge(Protocol):
-    """A plain function's branch has a bridge of its own, which is its method `run`."""
+    """A plain function's branch has a bridge of its own, which is its method `run_directly`."""
 
     def __call__(self, function: Callable[..., Coroutine[Any, Any, Any]], sql: str, /, *arguments: Any) -> Any:
         """Runs `function(async_branch, sql, *arguments)` on the event loop, waits, and returns its result."""

@@ -34,7 +34,7 @@ def note_commit_hook(branch: object) -> None:
     if call is None or not call.history.position:
         return
     if isinstance(branch, SyncBranch):
-        branch.run(_note_on_loop)  # only its bridge knows which of the branch's blocks this thread has entered
+        branch.run_directly(_note_on_loop)  # only its bridge knows which of the branch's blocks this thread has entered
         return
     # The ORM's thread has the context of the job's task, but cannot tell whether that task works for a block.
     is_certain = all(block.is_left for block in call.history.delegating)

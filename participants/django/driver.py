@@ -30,6 +30,8 @@ class Driver(ABC):
         self.wrapper = wrapper
         self.pending = pending
         """What the call has queued for its commit. Rolling back to a savepoint removes the items added since."""
+        self.is_setting_up = True
+        """Whether statements come from `set_up` or a receiver of `connection_created`, and may change settings."""
 
     @abstractmethod
     def set_up(self) -> None:
@@ -38,9 +40,6 @@ class Driver(ABC):
     @abstractmethod
     def run(self, sql: Any, parameters: Any) -> Result:
         """Runs a statement, and raises the errors of Django's own driver. `parameters` is None if there are none."""
-
-    def set_up_done(self) -> None:  # noqa: B027
-        """Called after the receivers of `connection_created`, before the application's function."""
 
     def finish(self, *, has_hooks: bool) -> None:  # noqa: B027
         """Called when the function has returned. A branch with commit hooks must not vote read-only."""

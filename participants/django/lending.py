@@ -13,17 +13,19 @@ from typing import Any, NamedTuple
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, IntegrityError, connections, transaction
-from django.db.backends.signals import connection_created
 
 from ..calls.commit_hooks import after_commit
 from ..calls.outcomes import Refuse
+from ..calls.sync_branch import SyncBranch
 from .async_bridge import Bridge
 from .atomic_blocks import note_commit_hook, watch_atomic_blocks
 from .atomic_decorator import StrictAtomic
+from .connection_setup import ConnectionSetup
+from .contexts import in_current_context
 from .default_atomic import DefaultAtomicWatch
 from .driver import Driver
 from .query_caches import CacheScope, full_invalidations, is_cache_hook
-from .tenants import UsedTenants, as_tenant, tenant_of
+from .tenants import UsedTenants, as_tenants, current_tenants, select_tenants, tenant_of
 
 _log = logging.getLogger(__name__)
 
@@ -60,12 +62,14 @@ class Loan:
         self._caches: CacheScope | None = None
         self._default_atomic: DefaultAtomicWatch | None = None
         self._tenants = UsedTenants()
+        self._previous_tenants: dict[str, Any] = {}
 
     def begin(self) -> None:
         """Replaces the thread's connection."""
         own = connections[self._alias]
         if branch_of(self._alias) is not None:
             raise RuntimeError("two operations share a thread: do not start a participant inside async_to_sync()")
+        self._previous_tenants = current_tenants()
         wrapper = type(own)(self._settings, self._alias)
         self._driver = driver = _driver_for(wrapper, self._async_branch or self._branch, self._bridge)
         wrapper.connection, wrapper.outlast_branch = driver, self._branch
@@ -84,8 +88,11 @@ class Loan:
         if tenant_of(wrapper) is not None:
             wrapper.execute_wrappers.append(self._tenants)
         driver.set_up()
-        connection_created.send(sender=type(wrapper), connection=wrapper)
-        driver.set_up_done()
+        setup = ConnectionSetup(driver)
+        if isinstance(self._branch, SyncBranch):
+            self._branch.before_sql = setup.before_branch_sql
+        else:
+            setup.send_early()
 
     def finish(self) -> None:
         """Called when the function has returned. Raises an exception if its work must not be committed."""
@@ -108,7 +115,7 @@ class Loan:
         self._caches.close()
         # The invalidations come first, so that the application's hooks read the new rows.
         hooks = [
-            _Hook(as_tenant(self._alias, tenant, each), robust=True)
+            _Hook(as_tenants({} if tenant is None else {self._alias: tenant}, each), robust=True)
             for tenant in self._tenants.by_schema.values() or [None]
             for each in self._caches.invalidations
         ]
@@ -125,6 +132,7 @@ class Loan:
         if self._own is not None:
             connections[self._alias], self._own = self._own, None
             vars(connections[DEFAULT_DB_ALIAS]).pop("on_commit", None)
+            select_tenants(self._previous_tenants)
         for each in connections.all(initialized_only=True):
             if not each.in_atomic_block:
                 each.close_if_unusable_or_obsolete()
@@ -147,7 +155,7 @@ class Loan:
     def _on_commit(self, func: Callable[[], object], robust: bool = False) -> None:  # as Django's
         assert self._driver is not None, "begin comes first"
         _require_callable(func)
-        self._driver.pending.append(_Hook(as_tenant(self._alias, tenant_of(self._driver.wrapper), func), robust))
+        self._driver.pending.append(_Hook(in_current_context(as_tenants(current_tenants(), func)), robust))
         note_commit_hook(self._branch)
 
     def _on_default_commit(self, func: Callable[[], object], robust: bool = False) -> None:

@@ -42,7 +42,6 @@ class MySqlDriver(Driver):
         self._branch, self._bridge = branch, bridge
         self._savepoints: dict[str, int] = {}
         """The length of `pending` at each savepoint."""
-        self._setting_up = True
 
     def set_up(self) -> None:
         """Applies the option `init_command`. The isolation level is always READ COMMITTED, Django's default."""
@@ -55,10 +54,6 @@ class MySqlDriver(Driver):
         if server not in _server_data:
             _server_data[server] = wrapper.mysql_server_data
         wrapper.mysql_server_data = _server_data[server]
-
-    def set_up_done(self) -> None:
-        """Stops accepting SET statements."""
-        self._setting_up = False
 
     def finish(self, *, has_hooks: bool) -> None:
         """Makes a branch with hooks prepare."""
@@ -83,7 +78,7 @@ class MySqlDriver(Driver):
             if (found := SAVEPOINT.fullmatch(text)) is not None:
                 self._savepoint(found[1], found[2])
                 return Result(rowcount=0)
-            if self._setting_up and _SET.match(text):
+            if self.is_setting_up and _SET.match(text):
                 self._bridge(_configure, text, _plain(parameters or ()))
                 return Result(rowcount=0)
             result: Result = self._bridge(_run, text, _plain(parameters or ()))

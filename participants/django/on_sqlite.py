@@ -42,17 +42,12 @@ class SqliteDriver(Driver):
         self._savepoints: dict[str, str] = {}
         """The branch's name for each of Django's savepoints."""
         self._failure: BaseException | None = None
-        self._setting_up = True
 
     def set_up(self) -> None:
         """Defines the SQL functions. The option `init_command` is ignored: the participant chooses its own pragmas."""
         _define_functions(self._branch.live_connection())
         enable_select_for_update(self.wrapper)
         self.wrapper.ops.last_executed_query = BaseDatabaseOperations(self.wrapper).last_executed_query
-
-    def set_up_done(self) -> None:
-        """Stops ignoring pragmas."""
-        self._setting_up = False
 
     def finish(self, *, has_hooks: bool) -> None:  # noqa: ARG002  # the worker sees the hooks itself
         """Raises an error that the function must not have handled."""
@@ -73,7 +68,7 @@ class SqliteDriver(Driver):
         if (found := SAVEPOINT.fullmatch(sql)) is not None:
             self._savepoint(found[1], found[2])
             return Result()
-        if self._setting_up and sql.lstrip().upper().startswith("PRAGMA"):
+        if self.is_setting_up and sql.lstrip().upper().startswith("PRAGMA"):
             return Result()
         if isinstance(parameters, Mapping):
             sql %= {name: f":{name}" for name in parameters}

@@ -75,7 +75,7 @@ class Service(Operations):
                 return function(branch, *arguments, **options)
 
             if isinstance(branch, SyncBranch):
-                return _run(Loan(self.using, branch, branch.async_branch, branch.run, strict), call)
+                return _run(Loan(self.using, branch, branch.async_branch, branch.run_directly, strict), call)
             if isinstance(branch, Publishes):
                 return _run_async(self.using, branch, strict, call)
             # SQLite's calls share a thread, and must not inherit each other's time zone, language or tenant.

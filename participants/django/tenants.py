@@ -3,8 +3,7 @@
 The tenant belongs to a thread's connection. It selects the schema of a hook's queries, and usually its cache keys too.
 """
 
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from django.db import connections
@@ -15,19 +14,32 @@ def tenant_of(connection: Any) -> Any:
     return getattr(connection, "tenant", None) if hasattr(connection, "set_tenant") else None
 
 
-def as_tenant(alias: str, tenant: Any, function: Callable[[], object]) -> Callable[[], object]:
-    """Returns a function that calls `function` with `tenant` as the tenant of the database `alias`."""
-    return function if tenant is None else partial(_call_as, alias, tenant, function)
+def current_tenants() -> dict[str, Any]:
+    """Returns the tenants of this thread's connections, by alias."""
+    return {each.alias: each.tenant for each in connections.all(initialized_only=True) if tenant_of(each) is not None}
 
 
-def _call_as(alias: str, tenant: Any, function: Callable[[], object]) -> object:
-    connection = connections[alias]
-    previous = connection.tenant
-    connection.set_tenant(tenant)
-    try:
-        return function()
-    finally:
-        connection.set_tenant(previous)
+def select_tenants(tenants: Mapping[str, Any]) -> None:
+    """Selects these tenants, by alias, and the public schema on this thread's other connections."""
+    for alias in tenants.keys() | current_tenants().keys():
+        if alias not in tenants:
+            connections[alias].set_schema_to_public()
+        elif connections[alias].tenant is not tenants[alias]:  # a switch clears Django's cache of content types
+            connections[alias].set_tenant(tenants[alias])
+
+
+def as_tenants(tenants: Mapping[str, Any], function: Callable[[], object]) -> Callable[[], object]:
+    """Returns a function that calls `function` with these tenants selected, and then restores the previous ones."""
+
+    def call() -> object:
+        previous = current_tenants()
+        select_tenants(tenants)
+        try:
+            return function()
+        finally:
+            select_tenants(previous)
+
+    return call
 
 
 class UsedTenants:

@@ -29,7 +29,7 @@ class SyncPostgresBranch(SyncBranch["PostgresBranch"]):
         """The asyncpg connection with blocking methods, such as `copy_records_to_table`. See `PostgresBranch`."""
         if self._bridge.on_loop:
             return self.async_branch.connection
-        return _on_loop(self._bridge, lambda: self.async_branch.connection)
+        return _on_loop(self._bridge, lambda: self.async_branch.connection, self.before_sql)
 
     def execute(self, query: str, *arguments: Any) -> str:
         """Runs SQL, and returns the last command tag, such as `UPDATE 1`. Several statements can take no arguments."""
@@ -56,7 +56,7 @@ class SyncPostgresBranch(SyncBranch["PostgresBranch"]):
         """Returns a prepared statement with blocking methods, which the connection caches for later branches."""
         if self._bridge.on_loop:
             return self.async_branch.prepare(query, name=name)
-        return _on_loop(self._bridge, lambda: self.async_branch.prepare(query, name=name))
+        return _on_loop(self._bridge, lambda: self.async_branch.prepare(query, name=name), self.before_sql)
 
     def transaction(self) -> AbstractContextManager[None]:
         """Sets a savepoint. If the block raises, its statements and events are rolled back; the branch continues."""
@@ -84,10 +84,10 @@ class _Savepoint(AbstractContextManager[None]):
         self._branch = branch
 
     def __enter__(self) -> None:
-        self._block = self._branch.run(self._entered)
+        self._block = self._branch.run_directly(self._entered)
 
     def __exit__(self, *error: object) -> None:
-        self._branch.run(lambda _: self._block.__aexit__(*error))
+        self._branch.run_directly(lambda _: self._block.__aexit__(*error))
 
     @staticmethod
     async def _entered(branch: "PostgresBranch") -> Any:
@@ -96,25 +96,28 @@ class _Savepoint(AbstractContextManager[None]):
         return block
 
 
-def _on_loop(bridge: Bridge, get: Callable[[], Any]) -> Any:
+def _on_loop(bridge: Bridge, get: Callable[[], Any], before_sql: Callable[[], None]) -> Any:
     """Calls `get` on the event loop, and awaits the result if it is a coroutine. Wraps the driver's objects."""
 
     async def awaited() -> Any:
         value = get()
         return await value if inspect.iscoroutine(value) else value
 
+    before_sql()
     value = bridge.run(awaited)
-    return _Blocking(bridge, value) if hasattr(value, "fetch") else value
+    return _Blocking(bridge, value, before_sql) if hasattr(value, "fetch") else value
 
 
 class _Blocking:
     """asyncpg's connection or one of its prepared statements, with methods that block."""
 
-    def __init__(self, bridge: Bridge, target: Any) -> None:
-        self._bridge, self._target = bridge, target
+    def __init__(self, bridge: Bridge, target: Any, before_sql: Callable[[], None]) -> None:
+        self._bridge, self._target, self._before_sql = bridge, target, before_sql
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._target, name)
         if not callable(found) or self._bridge.on_loop:
             return found
-        return lambda *arguments, **options: _on_loop(self._bridge, lambda: found(*arguments, **options))
+        return lambda *arguments, **options: _on_loop(
+            self._bridge, lambda: found(*arguments, **options), self._before_sql
+        )

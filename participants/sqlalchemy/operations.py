@@ -32,7 +32,7 @@ _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE RE
 
 _Decoder: TypeAlias = ColumnDecoder | CodecDecoder
 
-_lent: ContextVar[Any] = ContextVar("lent")
+_lent: ContextVar[Any] = ContextVar("outlast_lent")
 """The object that the engine receives when it opens a connection."""
 
 

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextvars import ContextVar
 from decimal import Decimal
 from functools import partial
 
@@ -1040,6 +1041,71 @@ def test_receivers_of_connection_created_can_register_types(database):
         connection_created.disconnect(register)
     assert in_operation == plain
     assert "seat(line=1, name='a')" in plain
+
+
+@on("postgres", "mariadb")
+@pytest.mark.parametrize("through", ["django", "savepoint", "branch", "thread", "async"])
+async def test_a_receiver_of_connection_created_sees_the_tenant_that_the_function_selects(box, through):
+    variable, shared = ContextVar("tenant", default="nobody"), ["nobody"]
+    is_postgres = box.database.kind == "postgres"
+    read = "SELECT current_setting('app.tenant')" if is_postgres else "SELECT @tenant"
+
+    def select(connection, **_):
+        tenant = shared[-1] if through == "thread" else variable.get()
+        query(connection, f"SET {'app.' if is_postgres else '@'}tenant = '{tenant}'")
+
+    def through_django():
+        return query(connections[box.alias], read)[1][0][0]
+
+    def plain(branch, tenant: str) -> str:
+        variable.set(tenant)
+        shared.append(tenant)
+        if through == "savepoint":
+            with transaction.atomic(box.alias):
+                through_django()
+                transaction.set_rollback(True, box.alias)
+        if through == "thread":
+            with ThreadPoolExecutor(1) as thread:
+                return thread.submit(branch.fetch, read).result()[0][0]
+        return branch.fetch(read)[0][0] if through == "branch" else through_django()
+
+    async def coroutine(branch, tenant: str) -> str:
+        variable.set(tenant)
+        return await sync_to_async(through_django)()
+
+    connection_created.connect(select)
+    try:
+        for tenant in "aba":
+            answer = await box.step(coroutine if through == "async" else plain, tenant=tenant)
+            assert json.loads(answer.result) == tenant
+    finally:
+        connection_created.disconnect(select)
+
+
+@on(*SERVERS)
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_hook_has_the_context_variables_of_its_registration(box, caplog, is_async):
+    tenant = ContextVar("tenant", default="nobody")
+
+    def hook():
+        order = f"{tenant.get()} {timezone.get_current_timezone_name()}"
+        async_to_sync(box.tickets.acreate)(show_id=1, order=order)
+        tenant.set("leaked")
+
+    def plain(branch):
+        token = tenant.set("a")
+        with timezone.override("Asia/Tokyo"):
+            transaction.on_commit(hook, box.alias)
+        tenant.reset(token)
+        with timezone.override("UTC"):
+            transaction.on_commit(hook, box.alias)
+
+    async def coroutine(branch):
+        await sync_to_async(plain)(branch)
+
+    assert isinstance(await box.step(coroutine if is_async else plain), Done)
+    assert box.orders() == ["a Asia/Tokyo", "nobody UTC"]
+    assert alarms(caplog) == []
 
 
 @on("postgres")

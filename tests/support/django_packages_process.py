@@ -14,6 +14,7 @@ from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 from unittest import mock
 
+import asyncpg
 import django
 from asgiref.sync import sync_to_async
 from django.conf import settings
@@ -241,7 +242,63 @@ def with_tenants(flights):
         way(sell, lambda: None, True)
         return [free(), schemas]
 
-    return {"atomic": observe(lambda work, *_: work()), "operation": observe(in_operation())}
+    return {
+        "atomic": observe(lambda work, *_: work()),
+        "operation": observe(in_operation()),
+        "raw": schemas_of_raw_sql(),
+        "billing": schemas_on_another_database(),
+    }
+
+
+def run_steps(work, using, count):
+    async def run():
+        service = Service("seats", using=using)
+        service.operation("work")(work)
+        service.undo("work")(_nothing)
+        manager = service.manager()
+        await manager.open()
+        for _ in range(count):
+            await send(manager, Do, f"shop-1-{next(_numbers)}")
+        await manager.close()
+
+    asyncio.run(run())
+
+
+def schemas_of_raw_sql():
+    """The schema in which each of the branch's own statements runs, with and without TENANT_LIMIT_SET_CALLS."""
+    from django_tenants.utils import schema_context
+
+    show, paths = "SHOW search_path", []
+
+    def work(branch):
+        driver = branch.connection
+        with schema_context("acme"):
+            connection.cursor().close()
+        paths.append(branch.fetchval(show))
+        with schema_context("beta"):
+            paths.append(driver.fetchval(show))
+        with suppress(asyncpg.DivisionByZeroError), branch.transaction():
+            connection.set_schema("gamma")
+            branch.execute("SELECT 1 / 0")
+        paths.append(branch.fetchval(show))
+
+    for limits in (False, True):
+        settings.TENANT_LIMIT_SET_CALLS = limits
+        run_steps(work, "default", 1)
+    return [path.partition(",")[0] for path in paths]
+
+
+def schemas_on_another_database():
+    """The schema of `default` at the start of each operation on `billing`, and in that operation's hook."""
+    schemas = []
+
+    def work(branch):
+        schemas.append(connection.schema_name)
+        connection.set_schema("acme")
+        transaction.on_commit(lambda: schemas.append(connection.schema_name))
+
+    run_steps(work, "billing", 3)
+    return schemas
 
 
 def published_with_history():

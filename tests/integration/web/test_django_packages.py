@@ -45,6 +45,8 @@ def test_a_query_cache_shows_only_committed_rows(package, kind, request, tmp_pat
 def test_hooks_and_cache_invalidations_run_as_their_tenant(request, tmp_path):
     report = report_of("tenants", new_database("postgres", request, tmp_path))
     assert report["operation"] == report["atomic"] == [99, ["acme"]]
+    assert report["raw"] == ["public", "beta", "gamma"] * 2
+    assert report["billing"] == ["public", "acme"] * 3
 
 
 def test_packages_that_prepend_statements_work_in_an_operation(request, tmp_path):
