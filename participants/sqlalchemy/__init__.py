@@ -16,7 +16,7 @@ sqlite_locks    makes `with_for_update` lock rows there
 branch_session  is the class of that session
 session_block   maps the transactions of that session to savepoints of the branch
 factories       gives that session the class, options and listeners of the application's sessionmaker
-engine_setup    warns that the listeners and the database of that sessionmaker's engine are ignored
+engine_setup    warns if a branch skips an engine's listeners, or ignores its database
 scoped          makes the application's scoped_session refer to that session
 second_sessions warns of another session on that session's connection
 readded         notices an object that is added to that session again although its INSERT was undone

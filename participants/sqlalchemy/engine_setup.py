@@ -1,4 +1,7 @@
-"""Warns if a sessionmaker's engine has its own database or connection setup, which `branch.session()` ignores."""
+"""Warns if a branch skips an engine's setup, which may select a tenant.
+
+`branch.session()` ignores the engine altogether. An enlisted session runs the engine's listeners only once.
+"""
 
 import inspect
 import logging
@@ -29,6 +32,7 @@ _MYSQL_ADVICE: Final = (
 
 _examined: Final[WeakSet[Engine]] = WeakSet()
 _reported: Final[set[str]] = set()
+_reported_unrepeated: Final[set[str]] = set()
 _reported_databases: Final[set[tuple[object, object]]] = set()
 
 
@@ -47,6 +51,23 @@ def report_skipped_setup(bind: Any, connection: Connection) -> None:
             _POSTGRESQL_ADVICE if engine.dialect.name == "postgresql" else _MYSQL_ADVICE,
         )
     _report_other_database(engine, connection)
+
+
+def report_unrepeated_listeners(engine: Engine) -> None:
+    """Logs, once each, the listeners that an ordinary session would run again when it continues after a commit."""
+    listeners = {
+        *_listeners_of(engine.dispatch, "engine_connect", "begin"),
+        *_listeners_of(engine.pool.dispatch, "checkout"),
+    }
+    if skipped := sorted(listeners - _reported_unrepeated):
+        _reported_unrepeated.update(skipped)
+        _log.warning(
+            "an enlisted session is being used after session.commit(). A branch keeps its connection, so the engine "
+            "has not run %s again. If a listener selects a tenant, the session still uses the tenant that was selected "
+            "when the branch began. Use a separate branch for each tenant. This warning is logged only once",
+            " or ".join(skipped),
+            stack_info=True,
+        )
 
 
 def _report_other_database(engine: Engine, connection: Connection) -> None:
@@ -74,15 +95,20 @@ def _setup_of(engine: Engine) -> Iterator[str]:
         (engine.pool.dispatch, _POOL_EVENTS),
         (engine.dialect.dispatch, ("do_connect",)),
     ):
-        for name in names:
-            for registered in getattr(events, name):
-                listener = _unwrapped(registered)
-                if str(getattr(listener, "__module__", "")).partition(".")[0] not in _HARMLESS_PACKAGES:
-                    yield f"its {name} listener {getattr(listener, '__name__', type(listener).__name__)}"
+        yield from _listeners_of(events, *names)
     arguments = _connection_arguments(engine)
     for name in _SETTING_ARGUMENTS:
         if _TENANT_SETTING.search(str(arguments.get(name, ""))):
             yield f"its connection argument {name!r}"
+
+
+def _listeners_of(events: Any, *names: str) -> Iterator[str]:
+    """Describes the application's own listeners for these events."""
+    for name in names:
+        for registered in getattr(events, name):
+            listener = _unwrapped(registered)
+            if str(getattr(listener, "__module__", "")).partition(".")[0] not in _HARMLESS_PACKAGES:
+                yield f"its {name} listener {getattr(listener, '__name__', type(listener).__name__)}"
 
 
 def _connection_arguments(engine: Engine) -> Mapping[str, Any]:

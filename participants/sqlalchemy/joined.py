@@ -31,6 +31,7 @@ from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.orm.collections import collection_adapter
 
 from .connection_events import listen_on
+from .engine_setup import report_unrepeated_listeners
 from .local_settings import watch_local_settings
 from .lost_savepoints import report_lost_savepoints
 from .schema_maps import watch_schema_map
@@ -90,6 +91,8 @@ class JoinedSession:
             if used is not connection:
                 rejected.add(used.engine)
                 raise _outside(used.engine)
+            if self._commits:
+                report_unrepeated_listeners(self.engine)
 
         def rolled_back(_connection: Connection) -> None:
             self._is_connection_rolled_back = True

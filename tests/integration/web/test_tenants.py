@@ -24,6 +24,7 @@ LOCAL_A, LOCAL_B = (f"SELECT set_config('app.tenant', '{tenant}', true)" for ten
 @pytest.fixture(autouse=True)
 def forget_warnings():
     engine_setup._reported.clear()
+    engine_setup._reported_unrepeated.clear()
     engine_setup._reported_databases.clear()
     schema_maps._warn.cache_clear()
     for warn in (advisory_locks._warn, local_settings._warn, application._warn_of_separate_transaction):
@@ -60,6 +61,20 @@ async def test_a_checkout_listener_selects_the_tenant_of_a_branch(bank, client, 
         assert await session.scalar(TENANT) == "c"
         await session.execute(text(PAY))  # never committed
     assert await bank.balance("ann") == 99
+
+
+@pytest.mark.parametrize(
+    ("name", "payments", "warnings"), [("checkout", 3, 1), ("begin", 2, 1), ("checkout", 1, 0), ("connect", 2, 0)]
+)
+async def test_a_listener_that_does_not_run_again_after_a_commit_is_reported(
+    client, engine, caplog, name, payments, warnings
+):
+    event.listen(engine.sync_engine, name, lambda *_: None)
+    async with client.transaction(wait="ended") as tx, tx.enlist("bank", engine) as session:
+        for _ in range(payments):
+            await session.execute(text(PAY))
+            await session.commit()
+    assert caplog.text.count(f"has not run its {name} listener") == warnings
 
 
 async def test_an_abort_undoes_the_work_of_a_checkout_listener(bank, client, engine):
