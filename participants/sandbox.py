@@ -26,6 +26,8 @@ class Sandbox(ABC):
 
     noting = False
     """Whether to track changes from the next `begin` on, so that `changes` can report them."""
+    keeps_settings = False
+    """Whether operations inherit the session's settings and variables. In a participant, they never do."""
     _branch: Callable[[BranchId], Any]
     """Creates the branch object that an operation receives."""
     _script: Callable[[str], Awaitable[Any]]
@@ -37,6 +39,8 @@ class Sandbox(ABC):
 
     def __init__(self, operations: Operations) -> None:
         self.operations = operations
+        self.foreign_tables: set[str] = set()
+        """The tables in `changes` that are outside the participant's database."""
 
     @abstractmethod
     async def begin(self) -> None:

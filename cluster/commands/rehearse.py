@@ -24,6 +24,7 @@ from ..local.trial import NotTried, WrongUndo, open_sandbox, rehearse_in
 from .nodes import Usage
 from .terminal import FAILED, OK, complain, one_line
 
+_IF_INTENDED: Final = "If a difference is intended, name its column or table with --but-for."
 _INVALID: Final = ("bad_payload:", "unknown_operation:", "bad_arguments:")
 """The refusals that mean that a line is not a call of one of the operations."""
 
@@ -63,13 +64,18 @@ async def _rehearse(sandbox: Sandbox, lines: Iterable[str], but_for: Collection[
                 raise Refuse("undo_refused: it may call other services, so it was not run")
             attempted.add(name)
             outcome = "compensated correctly, but not tested with a concurrent transaction"
+            warnings: list[str] = []
             # Interleaving the same payload detects a compensation that writes back old values. Interleaving a different
             # payload detects one that reverts other transactions' changes.
             for other in dict.fromkeys((payload, before.get(name, payload))):
                 with suppress(NotTried):  # some payloads only work once
-                    changed = await rehearse_in(sandbox, payload, [other], but_for, but_for)
+                    changed = await rehearse_in(sandbox, payload, [other], but_for, but_for, warn=warnings.append)
                     outcome = "compensated correctly" if changed else "not tested, because the operation changed no row"
             before[name] = payload
+            if warnings:
+                outcome = "left changes in another database"
+                if (name, outcome) not in found:
+                    say(f"line {number}: {warnings[0]}\n{_IF_INTENDED}")
         except Refuse as refusal:
             outcome = f"refused ({one_line(str(refusal))})"
             if refusal.reason.startswith(_INVALID):
@@ -103,5 +109,5 @@ def _explained(error: BaseException) -> str:
     if not isinstance(error, WrongUndo):
         return repr(error)
     if error.data_differs:
-        return f"{error}\nIf a difference is intended, name its column or table with --but-for."
+        return f"{error}\n{_IF_INTENDED}"
     return str(error)

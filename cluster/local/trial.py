@@ -12,9 +12,10 @@ similarity, so tables need no key.
 """
 
 import os
+import re
 import warnings
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from itertools import count, islice
 from pathlib import Path
@@ -38,6 +39,10 @@ _OTHERS: Final = BranchId("rehearsal-1-2", "others")
 
 _LONGEST_DSN: Final = 1000
 """The size in bytes below which a file is taken to hold a DSN. An SQLite database is either empty or larger."""
+
+_CHANGES_SETTINGS: Final = re.compile(r"^\s*SET\b|\bset_config\s*\(|\bINTO\s+@|@\w+\s*:=", re.IGNORECASE)
+
+_IF_INTENDED: Final = "If this is intended, list the columns in `but_for`, or the tables in `may_leave`."
 
 _COMPARED: Final = 50
 """How many rows per table are compared. An operation that changes thousands usually changes them all alike."""
@@ -76,7 +81,11 @@ class Trial:
         self._follow(After.CONFIRM, payload)
 
     def rows(self, sql: str, *parameters: Any) -> list[tuple[Any, ...]]:
-        """Run a query and return its rows. Use the same placeholders as in operations on this database."""
+        """Run a query and return its rows. Use the same placeholders as in operations on this database.
+
+        If the query changes a setting or a variable, the trial stops resetting the session between operations.
+        """
+        self._sandbox.keeps_settings |= _CHANGES_SETTINGS.search(sql) is not None
         rows: list[tuple[Any, ...]] = self._wait(self._sandbox.rows(sql, parameters))
         return rows
 
@@ -142,11 +151,12 @@ def rehearse(
     source, first_schema, left_alone: see `trial`.
     meanwhile: payloads to run between the operation and its compensation, each in a separate rehearsal. The default is
     the operation's own payload.
-    but_for: columns that may differ, such as `updated_at`.
+    but_for: columns that may differ, such as `updated_at` in every table, or `orders.updated_at` in one.
     may_leave: tables in which the compensation is expected to leave changes.
 
     Exceptions from the operation, its compensation or its confirm propagate, including the operation's `Refuse`.
-    Issues a `UserWarning` if the operation changes no row, because an empty compensation would then pass too.
+    Issues a `UserWarning` if the operation changes no row, because an empty compensation would then pass too. On
+    MariaDB and MySQL, it also warns of changes that are left in another database.
     """
     lists = {"meanwhile": meanwhile, "but_for": but_for, "may_leave": may_leave, "left_alone": left_alone}
     for option, value in lists.items():
@@ -154,11 +164,16 @@ def rehearse(
             raise TypeError(f"{value!r} must be in a list: write {option}=[...]")
     __tracebackhide__ = True  # pytest shows the line of the test
     others = [json_of(each) for each in ([payload] if meanwhile is None else meanwhile)]
+    left_elsewhere: list[str] = []
     try:
         with entered(aclosing(open_sandbox(source, operations, first_schema, left_alone))) as (sandbox, wait):
-            changed = wait(rehearse_in(sandbox, json_of(payload), others, but_for, may_leave))
+            changed = wait(
+                rehearse_in(sandbox, json_of(payload), others, but_for, may_leave, warn=left_elsewhere.append)
+            )
     except WrongUndo as error:
         raise error.with_traceback(None) from error.__cause__  # hide Outlast's own frames
+    if left_elsewhere:
+        warnings.warn(f"{left_elsewhere[0]}\n{_IF_INTENDED}", stacklevel=2)
     undo, operation = operations.taken_back_by(json_of(payload))
     if not changed and not operations.undoes_refused(json_of(payload), undo):
         warnings.warn(
@@ -181,9 +196,19 @@ class NotTried(WrongUndo):
 
 
 async def rehearse_in(
-    sandbox: Sandbox, payload: bytes, meanwhile: Sequence[bytes], but_for: Collection[str], may_leave: Collection[str]
+    sandbox: Sandbox,
+    payload: bytes,
+    meanwhile: Sequence[bytes],
+    but_for: Collection[str],
+    may_leave: Collection[str],
+    *,
+    warn: Callable[[str], None] = warnings.warn,
 ) -> bool:
-    """The implementation of `rehearse`, on an open sandbox. Returns whether the operation has changed any row."""
+    """The implementation of `rehearse`, on an open sandbox. Returns whether the operation has changed any row.
+
+    warn: receives the differences outside the participant's database. They do not fail the rehearsal, because tests
+        that were written for 0.2.0 do not exclude their audit tables in other databases.
+    """
     undo, operation = sandbox.operations.taken_back_by(payload)
     name = f"the {undo.value} of {operation}"
     sandbox.noting = True
@@ -215,10 +240,13 @@ async def rehearse_in(
         return await sandbox.changes()
 
     def compare(found: Changes, wanted: Changes, again: Changes, when: str = "") -> None:
-        if lines := [f"\n  {line}{when}" for line in _left(found, wanted, again, but_for, may_leave)]:
+        left = [(table, f"\n  {table}: {how}{when}") for table, how in _left(found, wanted, again, but_for, may_leave)]
+        if lines := [line for table, line in left if table in sandbox.foreign_tables]:
+            warn(f"{name} does not restore the data in another database:{''.join(lines)}")
+        if lines := [line for table, line in left if table not in sandbox.foreign_tables]:
             wrong = WrongUndo(f"{name} does not restore the data:{''.join(lines)}")
             wrong.data_differs = True
-            wrong.add_note("If this is intended, list the columns in `but_for`, or the tables in `may_leave`.")
+            wrong.add_note(_IF_INTENDED)
             raise wrong
 
     compare(await after(None), {}, {})
@@ -242,14 +270,15 @@ async def rehearse_in(
 
 def _left(
     found: Changes, wanted: Changes, again: Changes, but_for: Collection[str], may_leave: Collection[str]
-) -> Iterator[str]:
-    """Describe how `found` differs from `wanted`. `again` has the changes from a second run of the work in `wanted`."""
+) -> Iterator[tuple[str, str]]:
+    """Yield the table and a description of each difference. `again` is from a second run of the work in `wanted`."""
     for table in sorted((found.keys() | wanted.keys()) - set(may_leave)):
         is_there, should, repeated = (changes.get(table, Counter()) for changes in (found, wanted, again))
         pairs = [(row, other) for row, other in _pairs(repeated, should) if row and other]
         left_out = {name for row, other in pairs for name, _ in set(row) ^ set(other)}.union(but_for)
+        left_out.update(name.removeprefix(f"{table}.") for name in but_for)
         for row, other in _pairs(_without(left_out, is_there), _without(left_out, should)):
-            yield f"{table}: {_told(row, other)}"
+            yield table, _told(row, other)
 
 
 def _without(columns: Collection[str], rows: Counter[Row]) -> Counter[Row]:

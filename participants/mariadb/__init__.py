@@ -20,6 +20,7 @@ servers; where this package says MariaDB, it also means MySQL, except for what `
     parameters          writes a statement's parameters as literals
     row_counts          the row counts that Django and SQLAlchemy expect
     insert_ids          the AUTO_INCREMENT values behind `last_id` and `lastrowid`
+    user_variables      clears the variables that an earlier operation has left on a connection
     time_limit          inexpensive timeouts for statements
     branch              the object that an operation receives
     sync_branch         the object that a plain function receives in its thread

@@ -74,6 +74,8 @@ class Flavor:
 
     system: str
     """The schema with the tables of variables and status counters."""
+    user_variables: str
+    """A query for the names of the connection's user variables that are not NULL."""
     lock_waits: str
     """A query for lock waits: the ids of the `waiting` and the `blocking` transaction, the quoted `lock_table`, and the
     connection that took the blocking lock (`locked_by`) if the server reports it."""
@@ -118,6 +120,7 @@ MARIADB: Final = Flavor(
     or_update="ON DUPLICATE KEY UPDATE",
     given="VALUES({})",
     system="information_schema",
+    user_variables="SELECT variable_name FROM information_schema.user_variables WHERE variable_value IS NOT NULL",
     lock_waits=(
         "SELECT w.requesting_trx_id AS waiting, w.blocking_trx_id AS blocking, l.lock_table, NULL AS locked_by"
         " FROM information_schema.innodb_lock_waits AS w"
@@ -152,6 +155,10 @@ MYSQL: Final = Flavor(
     or_update="AS new ON DUPLICATE KEY UPDATE",
     given="new.{}",
     system="performance_schema",
+    user_variables=(
+        "SELECT variable_name FROM performance_schema.user_variables_by_thread"
+        " WHERE thread_id = PS_CURRENT_THREAD_ID() AND variable_value IS NOT NULL"
+    ),
     # A waiter creates the lock of a newly inserted row on the holder's behalf, and is then reported as its creator.
     lock_waits=(
         "SELECT w.requesting_engine_transaction_id AS waiting, w.blocking_engine_transaction_id AS blocking,"

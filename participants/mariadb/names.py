@@ -177,6 +177,11 @@ def marker_statement(gid: str, branch: str, *, database: str, connection: int) -
     return marker_insert(xid, parsed, branch, None)
 
 
+def quoted(name: str) -> str:
+    """Returns `name` as a SQL identifier."""
+    return f"`{name.replace('`', '``')}`"
+
+
 def text(value: str | None) -> str:
     """Returns `value` as a SQL literal that is valid however the session treats backslashes and quotes."""
     if value is None:

@@ -2,7 +2,7 @@
 
 Procedures, functions and triggers may change a session's settings, or leave temporary tables, variables and named locks
 behind. The server reports most such changes with the statement's result, so only a session that may have changed is
-reset before the next operation uses it.
+reset before the next operation uses it. The module `user_variables` handles variables that go unreported.
 """
 
 import asyncio
@@ -18,10 +18,11 @@ from .branch import Parameters
 from .dsn import Address
 from .errors import is_loss, said, says_read_only
 from .flavor import NOT_DETACHING, READ_ONLY, SERVER, Flavor
-from .names import Xid, text
+from .names import Xid, quoted, text
 from .parameters import with_parameters
 from .row_counts import Outcome
 from .time_limit import TimeLimit
+from .user_variables import UserVariables
 
 _log = logging.getLogger(__name__)
 
@@ -48,7 +49,8 @@ class Session:
         self.address, self.flavor = address, flavor
         self._connection, self._setup = connection, setup
         self._timeout_s = timeout_s
-        self._use_own_database = f"USE `{address.database.replace('`', '``')}`"
+        self._use_own_database = f"USE {quoted(address.database)}"
+        self.variables = UserVariables(self.last_rows, flavor)
         self.id = int(connection.thread_id())
         self.server = ""
         """The identity of the server process; see `SERVER`."""
@@ -108,8 +110,12 @@ class Session:
 
         The server would reject the work's writes itself, unless the user has a privilege such as CONNECTION_ADMIN.
         """
-        ((read_only,),), changed = await self._run_all((f"SELECT {READ_ONLY}", *statements), self._timeout_s)
+        check = f"SELECT {READ_ONLY}, {await self.variables.any_set()}"
+        ((read_only, has_variables),), changed = await self._run_all((check, *statements), self._timeout_s)
         await self.settled(read_only)
+        if has_variables:
+            await self.variables.clear()
+        self.changed = self.changed or self.variables.are_hidden
         return changed
 
     async def _run_all(self, statements: Sequence[str], within_s: float) -> tuple[Sequence[tuple[Any, ...]], int]:
@@ -220,6 +226,7 @@ class Session:
                 await self._connection._read_ok_packet()  # noqa: SLF001
             await self.script(self._setup, self._use_own_database)  # a reset keeps the current database
             self.changed = False
+            self.variables.initial.clear()
         except (OSError, EOFError, TimeoutError, asyncmy.errors.MySQLError) as error:
             _log.info("closed a connection that could not be reset: %s", said(error))
             self.close()

@@ -15,7 +15,7 @@ from typing import Any, Final
 import asyncpg
 
 from ..manager import BranchId
-from ..operations import Operations
+from ..operations import After, Operations
 from ..prepared.database import Misconfigured
 from ..sandbox import LIMITS, Changes, Sandbox
 from .branch import PostgresBranch
@@ -26,6 +26,7 @@ from .errors import refusal
 from .pool import LOST
 from .runner import END_OF_OPERATION
 
+_READ_ONLY: Final = "SET default_transaction_read_only = on"
 _BEGIN: Final = (
     "BEGIN READ WRITE; DECLARE outlast_guard CURSOR WITH HOLD FOR"
     " SELECT ('a transaction of a test is never committed ' || random())::int"
@@ -81,7 +82,7 @@ class PostgresSandbox(Sandbox):
             await self.aclose()
         self._connection = it = await self._dialer.dial({**PLAIN_SESSION, "lock_timeout": f"{LIMITS.lock_within_s}s"})
         self._script = it.execute
-        await it.execute("SET default_transaction_read_only = on")
+        await it.execute(_READ_ONLY)
         await it.execute(_BEGIN)
         it.add_query_logger(lambda _: it.is_in_transaction() or it.terminate())
         try:
@@ -92,6 +93,14 @@ class PostgresSandbox(Sandbox):
                 "from writing meanwhile"
             )
             raise Misconfigured(f"{error}: {why}") from error
+
+    async def run(
+        self, key: BranchId, payload: bytes, after: After | None = None, result: bytes | None = None
+    ) -> bytes | None:
+        """Like `Sandbox.run`, but first ends the previous operation's settings, as its commit would have done."""
+        if not self.keeps_settings:
+            await self._script(f"RESET ALL; {_READ_ONLY}")
+        return await super().run(key, payload, after, result)
 
     def _branch(self, key: BranchId) -> PostgresBranch:
         async def begin_again(_: str) -> None:

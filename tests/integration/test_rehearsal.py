@@ -483,3 +483,24 @@ def test_a_rehearsal_warns_if_the_operation_changes_no_row(kind: Kind) -> None:
         with pytest.warns(UserWarning, match="pay changed no row, so this rehearsal has not tested its undo") as caught:
             rehearse(kind.source, operations, payload, meanwhile=[PAY])
         assert [each.filename for each in caught] == [__file__]
+
+
+TENANT_SQL = {
+    "postgres": ("SELECT set_config('app.tenant', 'ann', true)", "current_setting('app.tenant', true)"),
+    "mariadb": ("SELECT 'ann' INTO @tenant", "@tenant"),
+}
+
+
+@pytest.mark.parametrize("kind", ["postgres", "mariadb", "mysql"], indirect=True)
+def test_a_compensation_must_select_its_own_tenant(kind):
+    select, tenant = TENANT_SQL[kind.name]
+    take, give = (f"UPDATE account SET cents = cents {sign} :cents WHERE name = {tenant}" for sign in "-+")
+    payload = {"op": "pay", "name": "ann", "cents": 5}
+    rehearse(kind.source, kind.operations([select, take], [select, give]), payload)
+    with pytest.raises(AssertionError, match="cents is 95 and should be 100"):
+        rehearse(kind.source, kind.operations([select, take], [give]), payload)
+
+    with trial(kind.source, kind.operations([take], [give])) as database:
+        database.rows(select)  # a test's own settings still apply
+        database.run(payload)
+        assert database.rows("SELECT cents FROM account WHERE name = 'ann'") == [(95,)]

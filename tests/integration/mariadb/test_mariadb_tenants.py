@@ -1,12 +1,14 @@
 """Operations that select a tenant's database on MariaDB."""
 
 import asyncio
+import warnings
 
 import pytest
 from sqlalchemy import Column, Integer, MetaData, Table, create_engine, text
 from sqlalchemy.orm import sessionmaker
 
-from outlast.testing import trial
+from outlast import Operations
+from outlast.testing import rehearse, trial
 from tests.support.mariadb_bench import emptied, operations, stocked
 from tests.support.roles import PAY, ROLES, run_as
 from tests.support.step_contract import do
@@ -88,3 +90,34 @@ async def test_a_schema_map_selects_the_tenants_database(bench, caplog):
     assert await run_as(bench, "step", empty_accounts) is None
     assert await balances(bench) == (100, 0)
     assert "branch.session()" not in caplog.text
+
+
+def moving(tenant, refund):
+    """An operation that takes 1 from Ann at the tenant, and a compensation that returns `refund`."""
+    moves = Operations()
+
+    @moves.operation
+    async def take(branch):
+        await branch.execute(f"UPDATE `{tenant}`.account SET balance = balance - 1 WHERE name = 'ann'")
+
+    @moves.undo("take")
+    async def give_back(branch, done):
+        await branch.execute(f"UPDATE {tenant}.account SET balance = balance + %s WHERE name = 'ann'", (refund,))
+
+    return moves
+
+
+async def test_a_rehearsal_reports_changes_that_are_left_in_a_tenants_database(bench):
+    def warnings_of(refund, **options):
+        with warnings.catch_warnings(record=True) as issued:
+            warnings.simplefilter("always")
+            rehearse(bench.dsn, moving(bench.tenant, refund), {"op": "take"}, **options)
+        return [str(each.message) for each in issued if each.category is UserWarning]
+
+    (warning,) = await asyncio.to_thread(warnings_of, 2)
+    assert f"{bench.tenant}.account: balance is 101 and should be 100" in warning
+    assert await asyncio.to_thread(warnings_of, 1) == []
+    assert await asyncio.to_thread(warnings_of, 2, may_leave=[f"{bench.tenant}.account"]) == []
+    assert await asyncio.to_thread(warnings_of, 2, but_for=[f"{bench.tenant}.account.balance"]) == []
+    assert await asyncio.to_thread(warnings_of, 2, but_for=["another_table.balance"]) == [warning]
+    assert await balances(bench) == (100, 100)
