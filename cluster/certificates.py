@@ -184,7 +184,10 @@ class Authority:
             raise CertificateTrouble(str(error)) from error
         key = load_pem_private_key((folder / "ca.key").read_bytes(), password=None)
         if not isinstance(key, ec.EllipticCurvePrivateKey) or not _is_ours(certificate):
-            raise CertificateTrouble(f"{folder}/ca.pem was not created by `outlast certs`; use another directory")
+            raise CertificateTrouble(
+                f"{folder}/ca.pem was not created by `outlast certs`; use another directory, or issue the "
+                "certificate with your own CA (`outlast help SECURITY`)"
+            )
         return Authority(folder, certificate, key)
 
     def issue(

@@ -356,7 +356,8 @@ def _unreachable(url: str, error: Exception, silence: str) -> Unreachable:
             advice = (
                 "replace the expired certificate, and send the server SIGHUP (`outlast help SECURITY`)"
                 if getattr(why, "verify_code", None) == _EXPIRED
-                else "specify the CA to trust: --ca for nodes, --participant-ca for participants"
+                else "specify the CA to trust: --ca for nodes, --participant-ca for participants. If an "
+                "intermediate CA issued the certificate, append that CA's certificate to the server's certificate file"
             )
             return BadCertificate(f"the certificate of {url} could not be verified ({why}); {advice}")
         case aiohttp.ClientConnectorError():

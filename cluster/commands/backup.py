@@ -415,7 +415,9 @@ def status_lines(found: dict[str, Any]) -> Iterator[str]:
         yield "this cluster is waiting for a backup to be restored: outlast restore FILE"
         return
     if not found["open"]:
-        yield "nothing is left to reconcile" + (f"; reconciled: {settled}" if any(found["settled"].values()) else "")
+        yield "nothing is left to reconcile" + (
+            f" (transactions handled: {settled})" if any(found["settled"].values()) else ""
+        )
         if found["settled"].get("forgotten"):
             yield "the leader's log names the transactions whose outcome is unknown; look them up in your own data"
         if found.get("fresh") is True:

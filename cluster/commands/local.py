@@ -341,6 +341,8 @@ def _why_not_ready(says: dict[str, Any]) -> str:
             f"{says['node']} has no leader, and cannot reach {', '.join(unreachable)}. Start the nodes that are down, "
             "or run `outlast doctor`"
         )
+    if says["leader"] is None and any(row.get("role") == "joining" and row.get("trouble") for row in says["nodes"]):
+        return f"{says['node']} knows of no leader. A rejoin needs a leader, so run `outlast doctor` for the next step"
     return f"{says['node']} is not ready yet; {_TRY_AGAIN}"
 
 

@@ -131,7 +131,9 @@ def participant_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument("--dsn", help="the DSN itself (or set OUTLAST_DSN); no password, since all users could see it")
     command.add_argument("--db-schema", metavar="NAME", help="the PostgreSQL schema of Outlast's tables")
     command.add_argument(
-        "--accept-unsafe", action="store_true", help="for tests: accept a database that can lose data in a crash"
+        "--accept-unsafe",
+        action="store_true",
+        help="accept database settings such as fsync=off; only for tests, or if the storage is durable anyway",
     )
     command.add_argument(
         "--leave-alone",

@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 
@@ -124,6 +125,13 @@ async def test_each_loss_of_disks_leads_to_the_right_command(tmp_path):
         assert "members rejoin" not in json.dumps(json.loads(report)["findings"])
         status = await outlast("status", *here)
         assert (status.returncode, "A rejoin needs a leader" in status.stderr) == (1, True), status
+
+        async def remote_status_explains(node):
+            remote = await outlast("status", "--url", cluster.url(node), "--wait", "0.1")
+            return "A rejoin needs a leader" in remote.stderr
+
+        for node in (survivor, second):
+            await eventually(partial(remote_status_explains, node), f"{node} knows of the loss")
         await cluster.kill(survivor)
         recovery = await outlast("recover", "--config", cluster.data / survivor / "node.toml")
         assert "use --force" in recovery.stderr
