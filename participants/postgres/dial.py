@@ -6,6 +6,7 @@ writes is used. The most recent primary is tried first. The next host is tried a
 been silent for `STAGGER_S`, because a machine that is down must not delay the connection to its successor.
 
 A former primary that accepts writes again is skipped too (see `timelines`), if this process has used its successor.
+A promoted standby is skipped while the most recent primary is still up (see `split_brain`).
 """
 
 import asyncio
@@ -111,6 +112,7 @@ class Dialer:
             raise unreachable(why)
         if timeline is not None:
             if self.timelines.is_newer(timeline):
+                _log.warning("switched to the promoted server %s (timeline %d)", self._hosts[0], timeline.number)
                 self.disconnect_older_than(timeline)
             self._connections[connection] = timeline
         self.timelines.note(timeline)
@@ -164,7 +166,29 @@ class Dialer:
                     why,
                 )
             raise unreachable(f"the server is not used, because {why}")
+        try:
+            if (why := await self.why_not_switch(host, timeline)) is not None:
+                raise unreachable(why)
+        except BaseException:
+            connection.terminate()
+            raise
         return connection, timeline
+
+    async def why_not_switch(self, host: Host, timeline: Timeline | None) -> str | None:
+        """Describes the conflict if `host` has been promoted although the most recent primary is still up."""
+        current = self._hosts[0]
+        if host == current or timeline is None or not self.timelines.is_newer(timeline):
+            return None
+        try:
+            async with asyncio.timeout(SURVEY_S):
+                connection, its_timeline = await self._open(current, {}, "read-write")
+            connection.terminate()
+            is_up = self.timelines.is_current(its_timeline)
+        except (Unavailable, Misconfigured, _OnlyReads, TimeoutError) as error:
+            is_up = isinstance(error.__cause__, asyncpg.TooManyConnectionsError)
+        if not is_up or not self.timelines.is_newer(timeline):  # another attempt may have switched meanwhile
+            return None
+        return f"the standby {host} has been promoted, but the old primary {current} is still running"
 
     async def _open(self, host: Host, session: Mapping[str, str], wanted: str) -> _Opened:
         connection = await self._connect(host, session, wanted)

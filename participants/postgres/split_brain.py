@@ -14,8 +14,8 @@ _log = logging.getLogger(__name__)
 
 CHECK_EVERY_S: Final = 2.0
 
-_CHECKS_TO_RESUME: Final = 3
-"""A server that misses a single check may only be slow."""
+_CHECKS_IN_A_ROW: Final = 3
+"""How many checks a server must miss to count as stopped. A server that misses only one may just be slow."""
 
 
 class SplitBrainWatch:
@@ -23,7 +23,9 @@ class SplitBrainWatch:
 
     def __init__(self, dialer: Dialer) -> None:
         self._dialer = dialer
-        self._clear_checks = 0
+        self._checks_without_conflict = 0
+        self._checks_with_promotion = 0
+        self._has_reported_divergence = False
 
     async def run(self) -> None:
         """Checks periodically, until it is cancelled."""
@@ -37,20 +39,38 @@ class SplitBrainWatch:
     async def _check(self) -> None:
         dialer = self._dialer
         survey = await dialer.survey()
-        promoted = [each for each in survey.primaries.values() if each and dialer.timelines.is_newer(each)]
-        if promoted and any(map(dialer.timelines.is_current, survey.primaries.values())):
-            if dialer.paused_because is None:
-                _log.error(
-                    "ALARM: this participant has paused, because %s. Shut down the server that you do not want to "
-                    "keep, and the participant will resume. Commits since the promotion exist only on the old primary "
-                    "(`outlast help POSTGRESQL`)",
-                    survey.divergence,
-                )
-            dialer.paused_because, self._clear_checks = survey.divergence, 0
-        elif dialer.paused_because is not None:
-            self._clear_checks += 1
-            if self._clear_checks >= _CHECKS_TO_RESUME:
-                _log.warning("this participant is resuming, because it no longer finds two primaries")
-                dialer.paused_because = None
-        for timeline in promoted:  # even a primary that rejects new connections may still serve its existing ones
-            dialer.disconnect_older_than(timeline)
+        promoted = {host: its for host, its in survey.primaries.items() if its and dialer.timelines.is_newer(its)}
+        conflicts = [why for host, its in promoted.items() if (why := await dialer.why_not_switch(host, its))]
+        self._checks_without_conflict = 0 if conflicts else self._checks_without_conflict + 1
+        self._checks_with_promotion = self._checks_with_promotion + 1 if promoted else 0
+        if conflicts:
+            self._pause(conflicts[0])
+        elif dialer.paused_because is not None and self._checks_without_conflict >= _CHECKS_IN_A_ROW:
+            _log.warning("this participant is resuming, because it no longer finds two primaries")
+            dialer.paused_because = None
+        # During a smart shutdown, the old primary rejects new connections, but still commits on its existing ones.
+        if conflicts or self._checks_with_promotion >= _CHECKS_IN_A_ROW:
+            for timeline in promoted.values():
+                dialer.disconnect_older_than(timeline)
+        if not promoted:
+            self._report_former_primary(survey.divergence)
+
+    def _pause(self, why: str) -> None:
+        if self._dialer.paused_because is None:
+            _log.error(
+                "ALARM: this participant has paused, because %s. Each server may have commits that the other lacks. "
+                "Shut down the one that you do not want to keep, and the participant will resume (`outlast help "
+                "POSTGRESQL`)",
+                why,
+            )
+        self._dialer.paused_because = why
+
+    def _report_former_primary(self, divergence: str | None) -> None:
+        """Does not pause, because an old primary that merely reboots after a failover must not cause an outage."""
+        if divergence is not None and not self._has_reported_divergence:
+            _log.error(
+                "ALARM: %s. This participant continues to use the one with the higher timeline. Shut down the other "
+                "one, unless the promotion was a mistake (`outlast help POSTGRESQL`)",
+                divergence,
+            )
+        self._has_reported_divergence = divergence is not None

@@ -18,6 +18,8 @@ from outlast.participants.operations import Operations
 from outlast.participants.postgres import Misconfigured, PostgresManager, split_brain
 from outlast.participants.postgres.application import Postgres
 from outlast.participants.postgres.checks import identity_of
+from outlast.participants.postgres.dial import Dialer
+from outlast.participants.postgres.dsn import address_of
 from outlast.participants.postgres.names import transaction_name
 from tests.support.postgres_bench import UPDATE, bench_on
 from tests.support.prepared_contract import acked
@@ -437,7 +439,7 @@ async def test_a_participant_pauses_while_two_servers_accept_writes(caplog, monk
             await pair.primary.single("SELECT pg_reload_conf()")
             await pair.standby.single("SELECT pg_promote()")
             await until_paused(1)
-            with pytest.raises(Unavailable, match="have diverged"):
+            with pytest.raises(Unavailable, match="is still running"):
                 await bench.commit(first)
             assert await bench.balance("ann") == 100
 
@@ -451,6 +453,32 @@ async def test_a_participant_pauses_while_two_servers_accept_writes(caplog, monk
             bench.other = await asyncpg.connect(pair.standby.dsn("test"))
             assert await insist(bench.commit, second) == acked(second)
             assert await bench.balance("bob") == 99
+
+            async def has_reported_the_return():
+                return "continues to use the one with the higher timeline" in caplog.text
+
+            await pair.primary.start()
+            await eventually(has_reported_the_return, "the old primary is noticed")
+            assert await insist(bench.commit, first) == acked(first)
+    finally:
+        await pair.stop()
+
+
+async def test_a_primary_without_free_connections_is_not_abandoned_for_a_promoted_standby(monkeypatch):
+    monkeypatch.setattr("outlast.participants.postgres.dial.SURVEY_S", 60)
+    pair = Pair()
+    try:
+        await pair.start()
+        await pair.primary.single("CREATE ROLE limited LOGIN CONNECTION LIMIT 1")
+        dialer = Dialer(address_of(pair.both.replace("outlast@", "limited@")), 60)
+        connection = await dialer.dial({})
+        await pair.standby.single("SELECT pg_promote()")
+        with pytest.raises(Unavailable, match="is still running"):
+            await dialer.dial({})
+        assert not connection.is_closed()
+        await pair.primary.kill()
+        await (await insist(dialer.dial, {})).close()
+        assert connection.is_closed()
     finally:
         await pair.stop()
 
