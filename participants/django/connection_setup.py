@@ -9,7 +9,7 @@ from typing import Any
 
 from django.db.backends.signals import connection_created
 
-from .contexts import application_context
+from .contexts import application_context, has_changed_since
 from .driver import Driver
 from .tenants import tenant_of
 
@@ -20,8 +20,10 @@ class ConnectionSetup:
     def __init__(self, driver: Driver) -> None:
         self._driver, self._wrapper = driver, driver.wrapper
         self._lock = threading.RLock()
+        self._thread = threading.get_ident()
         self._is_due = True
         self._early_context: dict[Any, Any] | None = None
+        """The context of a signal that may have been sent without the function's tenant."""
         self._public_schema = self._schema()
         self._has_left_public_schema = False
         self._ensure_connection = self._wrapper.ensure_connection
@@ -51,14 +53,16 @@ class ConnectionSetup:
         self._ensure_connection()
         self._has_left_public_schema |= self._schema() != self._public_schema
         with self._lock:
-            early, self._early_context = self._early_context, None
-            if early is not None:
-                self._is_due = any(early.get(name) is not value for name, value in application_context().items())
             self._send_if_due()
 
     def _send_if_due(self) -> None:
+        in_own_thread = threading.get_ident() == self._thread
+        if in_own_thread and self._early_context is not None:
+            self._is_due, self._early_context = has_changed_since(self._early_context), None
         if not self._is_due:
             return
+        if not in_own_thread:  # a pool's thread lacks the function's context variables
+            self._early_context = application_context()
         self._is_due, self._driver.is_setting_up = False, True
         try:
             connection_created.send(sender=type(self._wrapper), connection=self._wrapper)

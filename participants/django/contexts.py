@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
 from typing import Any
 
-from asgiref.sync import SyncToAsync, _restore_context
+from asgiref.sync import AsyncToSync, SyncToAsync, _restore_context
 
 
 def application_context() -> dict[ContextVar[Any], Any]:
@@ -17,6 +17,17 @@ def application_context() -> dict[ContextVar[Any], Any]:
     }
 
 
+def has_changed_since(earlier: dict[ContextVar[Any], Any]) -> bool:
+    """Whether the application has set a variable since `application_context` returned `earlier`."""
+
+    def content(variable: ContextVar[Any], value: object) -> object:
+        # asgiref wraps the data of a `Local` anew whenever it moves to another thread.
+        return getattr(value, "data", value) if variable.name == "asgiref.local" else value
+
+    now = application_context()
+    return any(content(each, earlier.get(each)) is not content(each, value) for each, value in now.items())
+
+
 def in_current_context(function: Callable[[], object]) -> Callable[[], object]:
     """Returns a function that calls `function` with the values that the application's variables have now."""
     context = Context()
@@ -25,6 +36,8 @@ def in_current_context(function: Callable[[], object]) -> Callable[[], object]:
 
     def call() -> object:
         _restore_context(context)  # `Context.run` would hide the values of asgiref's `Local` from another thread
+        if hasattr(AsyncToSync.executors, "current"):
+            del AsyncToSync.executors.current  # that executor has ended with the function
         return function()
 
     return lambda: copy_context().run(call)

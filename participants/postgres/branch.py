@@ -104,7 +104,7 @@ class PostgresBranch(Publishes):
     async def execute(self, query: str, *arguments: Any) -> str:
         """Runs SQL, and returns the last command tag, such as `UPDATE 1`. Several statements can take no arguments."""
         require_sql_text(query)
-        if self._unused and _COMES_FIRST.match(query):
+        if self.must_come_first(query):
             return await self._execute_first(query, *arguments)
         await check_fractions(self._live_connection(), query, [arguments])
         tag = str(await self._savepoints.run(query, self._usable(query).execute, query, *arguments))
@@ -186,6 +186,10 @@ class PostgresBranch(Publishes):
     def driver_connection(self, query: str | None = None) -> Any:
         """For adapters: asyncpg's own connection, on which `query` is about to run. It must not concern savepoints."""
         return self._live_connection() if query is None else self._usable(query)
+
+    def must_come_first(self, query: str) -> bool:
+        """For adapters: whether no statement has run yet, and none may precede `query`, as with SET TRANSACTION."""
+        return self._unused and _COMES_FIRST.match(query) is not None
 
     def note_side_effects(self, query: str) -> None:
         """For adapters: records whether `query` may take explicit locks, or leave state on the connection."""

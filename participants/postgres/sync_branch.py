@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ..calls.bridge import Bridge
@@ -33,6 +34,8 @@ class SyncPostgresBranch(SyncBranch["PostgresBranch"]):
 
     def execute(self, query: str, *arguments: Any) -> str:
         """Runs SQL, and returns the last command tag, such as `UPDATE 1`. Several statements can take no arguments."""
+        if isinstance(query, str) and self.async_branch.must_come_first(query) and not self._bridge.on_loop:
+            return self._bridge.run(partial(self.async_branch.execute, query, *arguments))  # skips `before_sql`
         return self._statement(self.async_branch.execute, query, *arguments)
 
     def executemany(self, query: str, rows: Sequence[Sequence[Any]]) -> None:

@@ -1044,7 +1044,7 @@ def test_receivers_of_connection_created_can_register_types(database):
 
 
 @on("postgres", "mariadb")
-@pytest.mark.parametrize("through", ["django", "savepoint", "branch", "thread", "async"])
+@pytest.mark.parametrize("through", ["django", "savepoint", "branch", "thread", "thread first", "isolated", "async"])
 async def test_a_receiver_of_connection_created_sees_the_tenant_that_the_function_selects(box, through):
     variable, shared = ContextVar("tenant", default="nobody"), ["nobody"]
     is_postgres = box.database.kind == "postgres"
@@ -1064,6 +1064,11 @@ async def test_a_receiver_of_connection_created_sees_the_tenant_that_the_functio
             with transaction.atomic(box.alias):
                 through_django()
                 transaction.set_rollback(True, box.alias)
+        if through == "isolated" and is_postgres:
+            branch.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        if through == "thread first":
+            with ThreadPoolExecutor(1) as thread:
+                thread.submit(branch.fetch, read).result()
         if through == "thread":
             with ThreadPoolExecutor(1) as thread:
                 return thread.submit(branch.fetch, read).result()[0][0]
@@ -1082,6 +1087,25 @@ async def test_a_receiver_of_connection_created_sees_the_tenant_that_the_functio
         connection_created.disconnect(select)
 
 
+@on("postgres")
+async def test_connection_created_is_sent_once_if_an_async_function_sets_no_variable(box):
+    aliases = []
+
+    def note(connection, **_):
+        aliases.append(connection.alias)
+
+    async def count(branch) -> int:
+        return await box.shows.acount()
+
+    connection_created.connect(note)
+    try:
+        with timezone.override("UTC"):  # puts a `Local` into the context
+            assert isinstance(await box.step(count), Done)
+    finally:
+        connection_created.disconnect(note)
+    assert aliases == [box.alias]
+
+
 @on(*SERVERS)
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_a_hook_has_the_context_variables_of_its_registration(box, caplog, is_async):
@@ -1089,6 +1113,7 @@ async def test_a_hook_has_the_context_variables_of_its_registration(box, caplog,
 
     def hook():
         order = f"{tenant.get()} {timezone.get_current_timezone_name()}"
+        asyncio.run(sync_to_async(int)())
         async_to_sync(box.tickets.acreate)(show_id=1, order=order)
         tenant.set("leaked")
 
