@@ -12,7 +12,6 @@ similarity, so tables need no key.
 """
 
 import os
-import re
 import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -39,8 +38,6 @@ _OTHERS: Final = BranchId("rehearsal-1-2", "others")
 
 _LONGEST_DSN: Final = 1000
 """The size in bytes below which a file is taken to hold a DSN. An SQLite database is either empty or larger."""
-
-_CHANGES_SETTINGS: Final = re.compile(r"^\s*SET\b|\bset_config\s*\(|\bINTO\s+@|@\w+\s*:=", re.IGNORECASE)
 
 _IF_INTENDED: Final = "If this is intended, list the columns in `but_for`, or the tables in `may_leave`."
 
@@ -81,11 +78,7 @@ class Trial:
         self._follow(After.CONFIRM, payload)
 
     def rows(self, sql: str, *parameters: Any) -> list[tuple[Any, ...]]:
-        """Run a query and return its rows. Use the same placeholders as in operations on this database.
-
-        If the query changes a setting or a variable, the trial stops resetting the session between operations.
-        """
-        self._sandbox.keeps_settings |= _CHANGES_SETTINGS.search(sql) is not None
+        """Run a query and return its rows. Use the same placeholders as in operations on this database."""
         rows: list[tuple[Any, ...]] = self._wait(self._sandbox.rows(sql, parameters))
         return rows
 
@@ -109,6 +102,7 @@ def trial(
     left_alone: tables that no operation changes, and that MariaDB therefore need not be able to roll back.
     """
     with entered(aclosing(open_sandbox(source, operations, first_schema, left_alone))) as (sandbox, wait):
+        sandbox.keeps_settings = True  # a test may choose settings for its operations through `Trial.rows`
         wait(sandbox.begin())
         yield Trial(sandbox, wait)
 

@@ -7,6 +7,7 @@ reset before the next operation uses it. The module `user_variables` handles var
 
 import asyncio
 import logging
+import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -33,6 +34,9 @@ _RESET: Final = 0x1F
 _CHANGED: Final = 0x4000
 """SERVER_SESSION_STATE_CHANGED: in the status that comes with a result, because `session_track_state_change` is on."""
 
+_AFFECTS_DATA: Final = re.compile(r"time_zone|sql_mode|(?<![@\w'])@[\w`]|\bCALL\b", re.IGNORECASE)
+"""Matches an `init_connect` that operations may depend on, unlike the usual `SET NAMES` or audit INSERT."""
+
 _DELETES_AT_ONCE: Final = 100
 
 GRACE_S: Final = 1.0
@@ -51,6 +55,7 @@ class Session:
         self._timeout_s = timeout_s
         self._use_own_database = f"USE {quoted(address.database)}"
         self.variables = UserVariables(self.last_rows, flavor)
+        self._init_connect: str | None = None
         self.id = int(connection.thread_id())
         self.server = ""
         """The identity of the server process; see `SERVER`."""
@@ -213,7 +218,7 @@ class Session:
         await self.script(self._use_own_database)
 
     async def tidy(self) -> None:
-        """Resets the session if it may have changed.
+        """Resets or closes the session if it may have changed.
 
         The session must not hold a prepared branch. A reset would detach the branch from its name, so that a later XA
         COMMIT would be acknowledged but commit nothing.
@@ -221,12 +226,16 @@ class Session:
         if not self.changed or self.closed:
             return
         try:
+            if self._init_connect is None:
+                self._init_connect = str((await self.last_rows("SELECT @@GLOBAL.init_connect"))[0][0])
+            if _AFFECTS_DATA.search(self._init_connect):
+                await self.quit()  # the server does not repeat `init_connect` after a reset
+                return
             async with asyncio.timeout(self._timeout_s):
                 await self._connection._execute_command(_RESET, b"")  # noqa: SLF001  # the driver has no method for it
                 await self._connection._read_ok_packet()  # noqa: SLF001
             await self.script(self._setup, self._use_own_database)  # a reset keeps the current database
             self.changed = False
-            self.variables.initial.clear()
         except (OSError, EOFError, TimeoutError, asyncmy.errors.MySQLError) as error:
             _log.info("closed a connection that could not be reset: %s", said(error))
             self.close()

@@ -30,7 +30,7 @@ class UserVariables:
         self._has_probed = False
         self.are_hidden = False
         """Whether the server does not list the variables, so that only a reset can clear them."""
-        self.initial: set[str] = set()
+        self._initial: set[str] = set()
         """The variables that the server's `init_connect` has set. They are not cleared."""
 
     async def any_set(self) -> str:
@@ -44,7 +44,7 @@ class UserVariables:
         if self.are_hidden:
             return
         rows = await self._last_rows(self._query, "DO 0")  # the driver would log a warning for each truncated value
-        if names := [name for (name,) in rows if name not in self.initial]:
+        if names := [name for (name,) in rows if name not in self._initial]:
             await self._last_rows("SET " + ", ".join(f"@{quoted(name)} = NULL" for name in names))
 
     async def _probe(self) -> None:
@@ -56,5 +56,5 @@ class UserVariables:
                 raise
             _log.debug("cannot list user variables, so this connection is reset after every branch: %s", said(error))
             rows = ()
-        self.initial = {name for (name,) in rows}
-        self.are_hidden, self._has_probed = _PROBE not in self.initial, True
+        self._initial = {name for (name,) in rows}
+        self.are_hidden, self._has_probed = _PROBE not in self._initial, True

@@ -1,19 +1,21 @@
 """No operation inherits a user variable, even if the server does not report its assignment."""
 
-import asyncio
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from outlast.participants.mariadb import session
+from outlast.participants.mariadb.dial import connect
+from outlast.participants.mariadb.dsn import Address
+from outlast.participants.mariadb.pool import Pool
 from outlast.participants.mariadb.user_variables import UserVariables
-from outlast.testing import trial
-from tests.support.mariadb_bench import emptied, operations, stocked
+from outlast.participants.sandbox import LIMITS
+from tests.support.mariadb_bench import emptied, stocked
 from tests.support.roles import ROLES, run_as
 
 pytest_plugins = ["tests.support.mariadb_fixtures"]
 
-READ = "SELECT @`the tenant`"
 ASSIGNMENTS = ["SELECT by_into()", "SELECT by_operator()", "SELECT empty_text()", "INSERT INTO visit VALUES (NULL)"]
 
 
@@ -63,11 +65,22 @@ async def test_variables_are_cleared_if_the_server_does_not_list_them(hidden_var
     assert await inherited(bench, ASSIGNMENTS[0]) == [0] * len(ROLES)
 
 
-async def test_a_trial_clears_variables_between_operations(bench):
-    def seen_by_the_next_operation():
-        with trial(bench.dsn, operations) as database:
-            database.run({"op": "sql", "statements": ["SELECT 'acme' INTO @`the tenant`"]})
-            assert database.rows(READ) == [("acme",)]
-            return database.run({"op": "one", "query": READ})
-
-    assert await asyncio.to_thread(seen_by_the_next_operation) is None
+async def test_the_time_zone_from_init_connect_outlasts_a_changed_session(each_server, each_database, bench):
+    # The server skips init_connect for administrators, so the setting affects only this test's user.
+    user = f"{each_database}_user"
+    await bench.sql(
+        f"CREATE USER {user}@localhost",
+        f"GRANT SELECT ON {each_database}.* TO {user}@localhost",
+        "SET GLOBAL init_connect = 'SET time_zone = \"+09:00\"'",
+    )
+    pool = Pool(1, partial(connect, replace(Address.parse(bench.dsn), user=user, password=""), LIMITS))
+    try:
+        for _ in range(2):
+            connection = await pool.acquire(None)
+            assert list(await connection.rows("SELECT @@time_zone")) == [("+09:00",)]
+            connection.changed = True
+            await connection.tidy()
+            pool.release(connection)
+    finally:
+        await bench.sql("SET GLOBAL init_connect = ''", f"DROP USER {user}@localhost")
+        await pool.close()
