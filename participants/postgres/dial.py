@@ -42,8 +42,8 @@ POOLER: Final = "the DSN points to a connection pooler or proxy, such as PgBounc
 _NO_SUCH_SETTING: Final = "42704"
 _BAD_VALUE: Final = "22023"
 
-_Opened = tuple[Any, Timeline | None]
-"""A connection, and the timeline of its server."""
+_Opened = tuple[Any, Timeline | None, Host]
+"""A connection, with the timeline and the host of its server."""
 
 
 class _OnlyReads(Exception):
@@ -58,6 +58,8 @@ class Dialer:
         self._within_s = address.connect_within_s or within_s
         self._hosts = list(address.hosts)
         """The hosts, in the order in which they are tried."""
+        self._current = self._hosts[0]
+        """The host of the last connection that `dial` has returned."""
         self.timelines = UsedTimelines()
         self._reported: set[Host] = set()
         self._connections: WeakKeyDictionary[Any, Timeline] = WeakKeyDictionary()
@@ -100,7 +102,7 @@ class Dialer:
         if (why := self.paused_because) is not None:
             raise unreachable(why)
         try:
-            connection, timeline = await (
+            connection, timeline, host = await (
                 self._first(session)
                 if self.has_several_hosts
                 else self._try(self._hosts[0], session, "any" if any_will_do else "read-write")
@@ -110,9 +112,10 @@ class Dialer:
         if (why := self.paused_because or self.timelines.why_outdated(timeline)) is not None:  # it changed meanwhile
             connection.terminate()
             raise unreachable(why)
+        self._current = host
         if timeline is not None:
             if self.timelines.is_newer(timeline):
-                _log.warning("switched to the promoted server %s (timeline %d)", self._hosts[0], timeline.number)
+                _log.warning("switched to the promoted server %s (timeline %d)", host, timeline.number)
                 self.disconnect_older_than(timeline)
             self._connections[connection] = timeline
         self.timelines.note(timeline)
@@ -172,11 +175,11 @@ class Dialer:
         except BaseException:
             connection.terminate()
             raise
-        return connection, timeline
+        return connection, timeline, host
 
     async def why_not_switch(self, host: Host, timeline: Timeline | None) -> str | None:
         """Describes the conflict if `host` has been promoted although the most recent primary is still up."""
-        current = self._hosts[0]
+        current = self._current
         if host == current or timeline is None or not self.timelines.is_newer(timeline):
             return None
         try:
@@ -190,7 +193,7 @@ class Dialer:
             return None
         return f"the standby {host} has been promoted, but the old primary {current} is still running"
 
-    async def _open(self, host: Host, session: Mapping[str, str], wanted: str) -> _Opened:
+    async def _open(self, host: Host, session: Mapping[str, str], wanted: str) -> tuple[Any, Timeline | None]:
         connection = await self._connect(host, session, wanted)
         mark_as_own(connection)
         try:
