@@ -560,11 +560,13 @@ class Delivery:
 
     def _postpone(self, channel: Channel, queue: Queue, queued: QueuedMessage, rest_s: float | None = None) -> None:
         """Retry the message after `rest_s`, or after a backoff if that is None."""
-        backoff_s = self._backoff.of_step_s if channel.for_steps else self._backoff.rest_s
-        delay_s = backoff_s(queued.tries) if rest_s is None else rest_s
+        if rest_s is None:
+            backoff_s = self._backoff.of_step_s if channel.for_steps else self._backoff.rest_s
+            rest_s = backoff_s(queued.backoffs)
+            queued.backoffs += 1
         queued.tries += 1
         queued.new = False
-        self._postponer.postpone(channel, queue, queued, delay_s)
+        self._postponer.postpone(channel, queue, queued, rest_s)
 
 
 def _is_result(answer: Answer | str) -> bool:

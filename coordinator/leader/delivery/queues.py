@@ -102,6 +102,7 @@ class QueuedMessage(Struct, eq=False, kw_only=True):
     breaks_batches: the message is sent alone, because a batch of only this message got an invalid response, or a batch
         that included it timed out.
     failures: the failed attempts. Unlike `tries`, this includes connection errors and excludes work in progress.
+    backoffs: the backoffs so far. Polls do not count, or a slow step would wait a minute after its first failure.
     """
 
     message: Request
@@ -115,6 +116,7 @@ class QueuedMessage(Struct, eq=False, kw_only=True):
     breaks_batches: bool = False
     tries: int = 0
     failures: int = 0
+    backoffs: int = 0
     trouble: str | None = None
 
     def is_stuck(self, now_s: float, after_s: float, *, is_down: bool) -> bool:

@@ -1143,6 +1143,16 @@ def test_a_step_that_keeps_failing_is_tried_seldom() -> None:
     assert 30.0 <= min(rests[PATIENT_TRIES + 6 :]) <= max(rests) <= SELDOM_S
 
 
+async def test_waiting_for_a_slow_step_does_not_lengthen_its_backoff(sender, scripted, monkeypatch):
+    working, failing = saying({"code": "pending"}, status=503), saying({"code": "pending", "reason": "x"}, status=503)
+    rules, backoffs = iter([working] * 20 + [failing] * 2), []
+    scripted.rule = lambda heard: next(rules, honest)(heard)
+    monkeypatch.setattr(Backoff, "of_step_s", lambda _, tries: backoffs.append(tries) or 0.001)
+    sender.send(scripted, do(0))
+    await eventually(sender.answered(do(0)))
+    assert backoffs == [0, 1]
+
+
 async def test_a_step_in_backoff_is_retried_when_its_participant_comes_back(
     sender: Sender, scripted: ScriptedParticipant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
