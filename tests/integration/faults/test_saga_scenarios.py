@@ -176,7 +176,7 @@ async def test_an_undo_that_fails_for_long_is_tried_with_pauses_and_at_once_when
         """By the epochs of the leaders that asked."""
         found: dict[int, list[Answered]] = {}
         for each in world.answers(told, "money", "undo"):
-            if each.says == "pending":
+            if each.says == "pending" and each.answer.get("reason"):  # without a reason, it is still running
                 found.setdefault(each.message.body["epoch"], []).append(each)
         return found
 

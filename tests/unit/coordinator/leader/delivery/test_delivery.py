@@ -1145,8 +1145,8 @@ def test_a_step_that_keeps_failing_is_tried_seldom() -> None:
 
 async def test_waiting_for_a_slow_step_does_not_lengthen_its_backoff(sender, scripted, monkeypatch):
     working, failing = saying({"code": "pending"}, status=503), saying({"code": "pending", "reason": "x"}, status=503)
-    rules, backoffs = iter([working] * 20 + [failing] * 2), []
-    scripted.rule = lambda heard: next(rules, honest)(heard)
+    rules, backoffs = [working] * 20 + [failing] * 2 + [honest], []
+    scripted.rule = lambda heard: rules[len(scripted.calls(heard.body["gid"])) - 1](heard)
     monkeypatch.setattr(Backoff, "of_step_s", lambda _, tries: backoffs.append(tries) or 0.001)
     sender.send(scripted, do(0))
     await eventually(sender.answered(do(0)))
