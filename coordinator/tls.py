@@ -40,6 +40,7 @@ from .serving.tls import (
     handshake_error,
     require_replaceable,
     warn_of_end,
+    warn_of_intermediates,
 )
 
 _log = logging.getLogger(__name__)
@@ -164,6 +165,26 @@ def check_dates(certificate: x509.Certificate, path: Path, what: str, now: datet
         begins = certificate.not_valid_before_utc
         raise ConfigError(f"{what}: {path} is not valid until {begins:%Y-%m-%d %H:%M} UTC; check this machine's clock")
     warn_of_end(certificate, path, what, now)
+
+
+def _check_chain_dates(chain: Sequence[x509.Certificate], path: Path, what: str, now: datetime) -> None:
+    check_dates(chain[0], path, what, now)
+    warn_of_intermediates(chain, path, what, now)
+
+
+def _warn_of_missing_intermediate(chain: Sequence[x509.Certificate], trusted: Path, path: Path, what: str) -> None:
+    """The nodes accept a certificate without its intermediate CA if they trust that CA, but other clients may not."""
+    if any(_has_issued(each, chain[:1]) for each in chain):
+        return
+    issuers = [each for each in read_certificates(trusted, what) if _has_issued(each, chain[:1])]
+    if issuers and all(each.issuer != each.subject for each in issuers):
+        _log.warning(
+            "%s: %s does not include the intermediate CA %r, so clients that trust only the root CA will reject this "
+            "node; append the intermediate CA's certificate to the file",
+            what,
+            path,
+            issuers[0].subject.rfc4514_string(),
+        )
 
 
 def _check_issuer(chain: Sequence[x509.Certificate], issuers: Path, what: str, path: Path, issuers_what: str) -> None:
@@ -434,7 +455,7 @@ def _check(config: NodeConfig, files: TlsFiles, now: datetime) -> None:
     """Check everything about `[tls]` that would otherwise only show later, as a failed handshake."""
     _check_authority(files.ca, "tls.ca", now)
     chain = read_certificates(files.certificate, "tls.certificate")
-    check_dates(chain[0], files.certificate, "tls.certificate", now)
+    _check_chain_dates(chain, files.certificate, "tls.certificate", now)
     check_key(chain[0], files.key, "tls.key", files.certificate)
     _check_issuer(chain, files.ca, "tls.certificate", files.certificate, "tls.ca")
     named = _named(node_ids, chain[0], config.cluster, "tls.certificate", files.certificate)
@@ -449,11 +470,13 @@ def _check(config: NodeConfig, files: TlsFiles, now: datetime) -> None:
     if files.api_certificate is not None and files.api_key is not None:
         what, path = "tls.api_certificate", files.api_certificate
         chain = read_certificates(path, what)
-        check_dates(chain[0], path, what, now)
+        _check_chain_dates(chain, path, what, now)
         check_key(chain[0], files.api_key, "tls.api_key", path)
         if files.trusted is not None:
             _check_authority(files.trusted, "tls.api_ca", now)
             _check_issuer(chain, files.trusted, what, path, "tls.api_ca")
+    if files.trusted is not None:
+        _warn_of_missing_intermediate(chain, files.trusted, path, what)
     host, _ = split_address(config.me.api, "api")
     if not _named(covers_host, chain[0], host, what, path):
         raise ConfigError(
@@ -480,7 +503,7 @@ def _participants(files: ParticipantFiles, now: datetime) -> ssl.SSLContext | No
     context = client_context(files.ca)
     if files.certificate is not None and files.key is not None:
         chain = read_certificates(files.certificate, "participants.certificate")
-        check_dates(chain[0], files.certificate, "participants.certificate", now)
+        _check_chain_dates(chain, files.certificate, "participants.certificate", now)
         check_key(chain[0], files.key, "participants.key", files.certificate)
         _show(context, files.certificate, files.key)
     return context

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import ssl
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -53,6 +54,24 @@ def warn_of_end(certificate: x509.Certificate, path: Path, what: str, now: datet
         _log.warning(
             "%s: %s expires on %s UTC; replace it with a new certificate", what, path, f"{ends:%Y-%m-%d %H:%M}"
         )
+
+
+def warn_of_intermediates(chain: Sequence[x509.Certificate], path: Path, what: str, now: datetime) -> None:
+    """Warn if a CA's certificate in `chain` has expired or expires soon.
+
+    An expired one is not an error, because a peer may trust a renewed certificate of the same CA.
+    """
+    for authority in chain[1:]:
+        ends = authority.not_valid_after_utc
+        if ends - now < _EXPIRES_SOON:
+            _log.warning(
+                "%s: the certificate of the CA %r in %s %s on %s UTC; replace it with that CA's current certificate",
+                what,
+                authority.subject.rfc4514_string(),
+                path,
+                "expires" if ends > now else "expired",
+                f"{ends:%Y-%m-%d %H:%M}",
+            )
 
 
 def certified_name(transport: asyncio.BaseTransport | None) -> str:

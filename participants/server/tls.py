@@ -11,7 +11,14 @@ from cryptography import x509
 
 from outlast.coordinator.reading.files import Unusable, refuse_readable_by_all
 from outlast.coordinator.reading.pem import why_refused
-from outlast.coordinator.serving.tls import URN, certificates_in, empty_context, require_replaceable, warn_of_end
+from outlast.coordinator.serving.tls import (
+    URN,
+    certificates_in,
+    empty_context,
+    require_replaceable,
+    warn_of_end,
+    warn_of_intermediates,
+)
 
 from ..settings import ServerSettings, SettingsError
 
@@ -125,4 +132,5 @@ def _check(path: Path, what: str, now: datetime) -> None:
         raise SettingsError(
             f"{what}: {path} is not valid until {begins:%Y-%m-%d %H:%M} UTC; check this machine's clock"
         )
-    warn_of_end(min(chain, key=lambda each: each.not_valid_after_utc), path, what, now)
+    warn_of_end(chain[0], path, what, now)
+    warn_of_intermediates(chain, path, what, now)

@@ -125,6 +125,35 @@ def test_a_root_does_not_hide_the_expiry_of_an_intermediate(tmp_path):
     assert tls.expiry["tls.ca"] == TEAM.certificate.not_valid_after_utc.timestamp()
 
 
+@pytest.mark.parametrize(
+    ("chain", "trusted", "warns"),
+    [
+        ([Issued("n1", TEAM)], TEAM, True),
+        ([Issued("n1", TEAM), TEAM], TEAM, False),
+        ([Issued("n1", ROOT)], ROOT, False),
+    ],
+)
+def test_a_node_warns_if_clients_that_trust_the_root_would_miss_the_intermediate(
+    tmp_path, caplog, chain, trusted, warns
+):
+    tls = Tls.load(install(tmp_path, chain, [trusted]))
+    assert ("does not include the intermediate CA 'CN=team'" in caplog.text) == warns
+    client = context_of(install(tmp_path, chain).tls.ca, None, None)
+    assert (handshake_error(tls.api_server, client, HOST) is not None) == warns
+
+
+@pytest.mark.parametrize(("days", "verb"), [(-1, "expired"), (3, "expires")])
+def test_nodes_and_participants_name_an_expiring_intermediate(tmp_path, caplog, days, verb):
+    old = Issued("old", ROOT, days=days)
+    config = install(tmp_path, [Issued("n1", old), old])
+    warning = f"the CA 'CN=old' in {config.tls.certificate} {verb} on"
+    Tls.load(config)
+    assert warning in caplog.text
+    caplog.clear()
+    participant_tls.server_context(ServerSettings(certificate=config.tls.certificate, key=config.tls.key))
+    assert warning in caplog.text
+
+
 async def test_the_doctor_reports_a_node_that_started_with_an_unusable_certificate(tmp_path):
     config = install(tmp_path, [Issued("n1", ROOT, server_only=True)])
     log = Replicas(nodes=("n1", "n2")).logs["n1"]
