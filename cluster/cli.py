@@ -12,6 +12,7 @@ import importlib
 import sys
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import redirect_stderr, redirect_stdout
+from difflib import get_close_matches
 from importlib.metadata import version
 from typing import Any, Final
 
@@ -50,6 +51,18 @@ COMMANDS: Final = {
 }
 """The module of each subcommand, and its summary in `outlast --help`."""
 
+_GUESSES: Final = {
+    "check": ("doctor", "participant check"),
+    "health": ("doctor",),
+    "stop": ("down",),
+    "restart": ("kill", "start"),
+    "list": ("tx list", "participants list"),
+    "show": ("tx show",),
+    "submit": ("tx submit",),
+    "version": ("--version",),
+}
+"""Commands that users know from other tools, and their closest equivalents."""
+
 _OWN_TEXT: Final = ("demo", "chaos", "node", "participant")
 """Commands whose output is not escaped: they draw live tables or write a log, and never print untrusted text as is."""
 
@@ -66,7 +79,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     words = sys.argv[1:] if argv is None else argv
     # No option before the subcommand takes a value, so the first other word is the subcommand.
     command = next((word for word in words if not word.startswith("-")), "")
-    arguments, unknown = parser(command).parse_known_args(words, argparse.Namespace(command_line=list(words)))
+    root = parser(command)
+    if command not in COMMANDS and words and words[0] == command and (similar := _similar_commands(command)):
+        root.error(f"invalid choice: {command!r}; did you mean {' or '.join(similar)}? See outlast --help")
+    arguments, unknown = root.parse_known_args(words, argparse.Namespace(command_line=list(words)))
     if unknown:  # argparse would show the top-level usage, which does not list the subcommand's options
         arguments.usage_error(f"unrecognized arguments: {' '.join(unknown)}")
     if argv is None:
@@ -92,6 +108,11 @@ def main(argv: Sequence[str] | None = None) -> int:
             complain(f"some of the output was lost: {out.trouble}", status)
         err.end()
         return status
+
+
+def _similar_commands(word: str) -> list[str]:
+    """The commands that the user may have meant by the unknown command `word`."""
+    return [f"`outlast {each}`" for each in _GUESSES.get(word) or get_close_matches(word, COMMANDS, n=1, cutoff=0.75)]
 
 
 def _run(arguments: argparse.Namespace) -> int:

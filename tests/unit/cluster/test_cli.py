@@ -64,6 +64,8 @@ def test_without_a_command_the_help_is_printed(
 @pytest.mark.parametrize(
     ("words", "says"),
     [
+        (["stauts"], "did you mean `outlast status`?"),
+        (["check"], "did you mean `outlast doctor` or `outlast participant check`?"),
         (["destroy"], "invalid choice: 'destroy'"),
         (["up", "--nodes", "2"], "not an odd number"),
         (["up", "--nodes", "0"], "not a positive number"),
