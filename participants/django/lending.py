@@ -99,6 +99,11 @@ class Loan:
         assert self._driver is not None, "begin comes first"
         assert self._caches is not None, "begin comes first"
         wrapper, pending = self._driver.wrapper, self._driver.pending
+        if wrapper.closed_in_transaction and wrapper.rollback_exc is None:
+            raise Refuse(
+                "failed_transaction: the function closed Django's connection, which rolls back its transaction; do not"
+                " call connection.close(), connections.close_all() or close_old_connections() in an operation"
+            )
         if wrapper.needs_rollback:
             # Django would roll back silently, and the coordinator would believe that the work is done.
             cause = wrapper.rollback_exc and self.native(wrapper.rollback_exc)

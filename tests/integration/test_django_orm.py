@@ -355,6 +355,7 @@ async def test_a_transaction_that_django_would_roll_back_is_refused(box):
         **dict.fromkeys(("commits", "durable"), "operation_failed"),
     }
     assert {how: (await box.step(book, how=how)).reason.partition(":")[0] for how in reasons} == reasons
+    assert "closed Django's connection" in (await box.step(book, how="closes")).reason
     assert box.orders() == []
 
 
