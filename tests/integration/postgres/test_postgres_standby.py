@@ -2,7 +2,10 @@
 
 import asyncio
 import contextlib
+import os
+import signal
 from functools import partial
+from pathlib import Path
 from urllib.parse import quote
 
 import asyncpg
@@ -460,6 +463,26 @@ async def test_a_participant_pauses_while_two_servers_accept_writes(caplog, monk
             await pair.primary.start()
             await eventually(has_reported_the_return, "the old primary is noticed")
             assert await insist(bench.commit, first) == acked(first)
+    finally:
+        await pair.stop()
+
+
+async def test_a_participant_leaves_an_old_primary_that_is_in_a_smart_shutdown(monkeypatch):
+    monkeypatch.setattr(split_brain, "CHECK_EVERY_S", 0.05)
+    monkeypatch.setattr("outlast.participants.postgres.dial.SURVEY_S", 60)
+    pair = Pair()
+    try:
+        await pair.start()
+        async with bench_on(pair.primary.dsn("test"), through=pair.both) as bench:
+            assert isinstance(await bench.prepare(gid := bench.gid(), op="pay", account="ann", amount=1), Prepared)
+            pid_file = Path(await bench.other.fetchval("SHOW data_directory"), "postmaster.pid")
+            await bench.other.close()
+            os.kill(int((await asyncio.to_thread(pid_file.read_text)).split()[0]), signal.SIGTERM)
+            await pair.standby.single("SELECT pg_promote()")
+            bench.other = await asyncpg.connect(pair.standby.dsn("test"))
+            await eventually(lambda: not pid_file.exists(), "the old primary loses its last connection and stops")
+            assert await insist(bench.commit, gid) == acked(gid)
+            assert await bench.balance("ann") == 99
     finally:
         await pair.stop()
 
