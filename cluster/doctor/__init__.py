@@ -6,6 +6,7 @@ postgres      inspects a PostgreSQL server
 mariadb       inspects a MariaDB or MySQL server
 prepared      evaluates prepared branches against the state of their transactions
 sagas         evaluates sagas
+refusals      reports refusals that need a change of code or settings
 heuristics    reports transactions whose data an operator must check
 capacity      reports a full ledger, and idempotency keys that expire early
 expiry        reports certificates that expire soon

@@ -29,7 +29,8 @@ from .findings import (
     seconds_of,
 )
 from .prepared import GidStatus, TransactionStatus
-from .sagas import LATELY_S, SAGA, judge_refused
+from .refusals import LATELY_S, judge_refused
+from .sagas import SAGA
 from .sagas import judge as judge_saga
 
 NOTHING_IN_FLIGHT: Final = "nothing is in flight"
@@ -59,7 +60,7 @@ class NodeFacts:
 class ClusterFacts:
     """The facts collected from the nodes.
 
-    A list is None if it could not be fetched, which requires a leader. `refused` holds the recently aborted sagas.
+    A list is None if it could not be fetched, which requires a leader. `refused` holds the recent aborts.
     """
 
     nodes: list[NodeFacts] = field(default_factory=list)

@@ -1,7 +1,7 @@
 """Evaluates sagas. These functions do no I/O.
 
-They report steps that keep failing, steps that have waited too long for a person, refusals that need a code change, and
-step records that should have been deleted. A saga may be open for days, so its age alone is not a problem.
+They report steps that keep failing, steps that have waited too long for a person, and step records that should have
+been deleted. A saga may be open for days, so its age alone is not a problem.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -18,19 +18,8 @@ SAGA: Final = "saga"
 PERSON_S: Final = 86_400.0
 """How long a step without its own timeout may wait to be completed before it is reported."""
 
-LATELY_S: Final = 3_600.0
-"""How long a refusal continues to be reported."""
-
 MANY_KEPT: Final = 10_000
 """How many step records of ended sagas are tolerated. Participants delete them gradually, so some always remain."""
-
-_UNFIT: Final = {
-    "not_undoable": "add a compensation (@operations.undo, or the `undo` method of a PerBranchManager), or make the "
-    "step a pivot or a retry step",
-    "no_steps": "implement /do and /undo in the participant (`outlast help PARTICIPANT_API`), or use two-phase commit "
-    "with it",
-}
-"""The refusal reasons that persist until a developer changes something, with the remedy for each."""
 
 
 def judge(txn: Mapping[str, Any], now: float, *, limit_s: float) -> Iterable[Finding]:
@@ -133,33 +122,6 @@ def _not_completed(txn: Mapping[str, Any], each: Mapping[str, Any], late_s: floa
         since=since,
         about=(gid, branch, each["participant"]),
     )
-
-
-def judge_refused(aborted: Iterable[Mapping[str, Any]], now: float) -> Iterable[Finding]:
-    """The findings about sagas that were recently aborted because a participant does not support a step."""
-    found: dict[tuple[str, str], list[Mapping[str, Any]]] = {}
-    for txn in aborted:
-        at = seconds_of(txn["decided_at"])
-        if txn.get("protocol") != SAGA or at is None or now - at > LATELY_S:
-            continue
-        for row in txn["branches"]:
-            reason = row.get("reason") or ""
-            if row["state"] == "refused" and reason.partition(":")[0] in _UNFIT:
-                found.setdefault((row["participant"], reason), []).append(txn)
-    for (participant, reason), sagas in found.items():
-        code = next(each for each in _UNFIT if reason.partition(":")[0] == each)
-        why = reason.partition(": ")[2]
-        times = f"{len(sagas)} sagas were" if len(sagas) > 1 else "a saga was"
-        newest = max(sagas, key=lambda txn: seconds_of(txn["decided_at"]) or 0.0)
-        yield Finding(
-            severity=Severity.WARNING,
-            code=code,
-            where=f"participant {participant}",
-            what=f"{times} compensated within the last hour, because the participant does not support its step: {why}",
-            todo=f"{_UNFIT[code]}; see outlast tx show {newest['gid']}",
-            since=min(seconds_of(txn["decided_at"]) or now for txn in sagas),
-            about=(participant, newest["gid"]),
-        )
 
 
 def judge_kept(where: str, kept: int, unfinished: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:

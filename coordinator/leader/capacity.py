@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from ..config import NodeConfig
 from ..errors import TooLarge, TooMany
 from ..ledger.ledger import Ledger
+from ..protocol.causes import cause_of
 from .driver import Driver
 from .metrics import Metrics
 from .refusals import unknown_participant
@@ -13,10 +14,10 @@ from .refusals import unknown_participant
 class Overloaded(TooMany):
     """A participant cannot take the transaction now, but is expected to after `retry_after_s`."""
 
-    def __init__(self, participant: str, retry_after_s: float) -> None:
+    def __init__(self, participant: str, retry_after_s: float, problem: str | None = None) -> None:
+        what = "cannot keep up with the load" if problem is None else f"has a backlog, and {problem}"
         super().__init__(
-            f"participant {participant} cannot keep up with the load; no transaction was started, so retry in "
-            f"{retry_after_s:.1f} s",
+            f"participant {participant} {what}; no transaction was started, so retry in {retry_after_s:.1f} s",
             code="participant_backlog",
             retry_after_s=retry_after_s,
         )
@@ -104,7 +105,7 @@ class Capacity:
             if wait_s > longest_s:
                 longest_s, slowest = wait_s, name
         if slowest:
-            raise Overloaded(slowest, longest_s)
+            raise Overloaded(slowest, longest_s, self._problem_of(slowest))
 
     def with_room(self, names: Iterable[str]) -> tuple[str, ...]:
         """Those of the participants that have no backlog. Raises `Unprocessable` for an unknown one."""
@@ -116,10 +117,20 @@ class Capacity:
                 found.append(name)
         return tuple(found)
 
+    def _problem_of(self, name: str) -> str | None:
+        """The participant's current failure, if any. Load is then unlikely to be the cause of its backlog."""
+        channels = self._delivery.channels.of(name)
+        for channel in channels:
+            if (cause := cause_of(channel.trouble)) is not None:
+                return cause.text
+        # The error itself may name hosts, which not every client may see.
+        return "requests to it are failing" if any(channel.failures for channel in channels) else None
+
     def _has_backlog(self, name: str) -> TooMany:
         self._metrics.sent_away.labels(name).inc()
+        and_problem = f", and {problem}" if (problem := self._problem_of(name)) else ""
         return TooMany(
             f"participant {name} has {self._limits.max_owed_per_participant} unanswered messages "
-            "(max_owed_per_participant); no transaction was started, so retry later",
+            f"(max_owed_per_participant){and_problem}; no transaction was started, so retry later",
             code="participant_backlog",
         )

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from outlast import Branch, Client, Operations, Saga, TransactionAborted
+from outlast import Branch, Client, Operations, Refuse, Saga, TransactionAborted
 from outlast.cluster.commands.tx.output import print_transaction
 from outlast.cluster.doctor import cluster, participants
 from outlast.cluster.doctor.findings import Report
@@ -175,12 +175,17 @@ async def taken_away(request, database, tmp_path):
         await server.start()
 
 
-async def test_an_unreachable_database_is_named_until_it_is_back(request, node, seats, database, tmp_path):
+async def test_an_unreachable_database_is_named_until_it_is_back(request, node, seats, database, tmp_path, monkeypatch):
     async with seats() as client:
         async with taken_away(request, database, tmp_path):
             saga = await client.submit(saga_of("book", retry_errors=True), wait="none", timeout_s=120)
             await waits_with(node, saga.gid, "its database cannot be reached")
             assert await doctor_codes(node) == (["database_unreachable"], ["database_unreachable"])
+            with monkeypatch.context() as patched:
+                patched.setattr(node.node.driver.delivery, "wait_s", lambda _name, _key: 1.0)
+                assert (
+                    "has a backlog, and its database cannot be reached" in (await node.submit("seats")).json["detail"]
+                )
             listed = await outlast("participants", "list", "--url", node.url)
             assert "its database cannot be reached; 1 message pending" in listed.stdout
             assert "no known problems" not in listed.stdout
@@ -204,3 +209,21 @@ async def test_dropped_tables_are_named_and_raise_an_alarm(node, seats, database
         else:
             await waits_with(node, txn.gid, "Outlast's tables are missing from its database")
             assert (await doctor_codes(node))[0] == ["tables_missing"]
+
+
+@pytest.mark.parametrize("code", ["prepared_transactions_are_off", "only_sagas", "sold_out"])
+async def test_the_doctor_reports_two_phase_refusals_that_will_recur(node, dsn, code):
+    operations = Operations()
+
+    @operations.operation("pay")
+    def pay(branch) -> None:
+        raise Refuse(f"{code}: details")
+
+    server = await start(PostgresManager(dsn, operations))
+    try:
+        await node.register("seats", server.url, batch=True)
+        async with Client([node.url]) as client:
+            await client.submit([Branch("seats", {"op": "pay"})], wait="ended", timeout_s=60)
+        assert (await doctor_codes(node))[0] == ([] if code == "sold_out" else [code])
+    finally:
+        await server.stop()

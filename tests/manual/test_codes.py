@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from outlast.cluster.doctor.refusals import SAGA_REMEDIES, TWO_PHASE_REMEDIES
 from outlast.coordinator.protocol.causes import Cause
 from tests import ROOT
 
@@ -128,7 +129,8 @@ def test_the_reasons_of_refusals():
 
 
 def test_the_codes_of_the_doctor():
-    assert documented("What the doctor finds", "TROUBLESHOOTING.md") == findings(trees("cluster/doctor")) | set(Cause)
+    from_tables = {*Cause, *SAGA_REMEDIES, *TWO_PHASE_REMEDIES}
+    assert documented("What the doctor finds", "TROUBLESHOOTING.md") == findings(trees("cluster/doctor")) | from_tables
 
 
 def test_the_causes_of_database_failures():
