@@ -6,6 +6,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from ..calls.returned_futures import RETURNED_FUTURE, is_unconfirmed_future
 from ..calls.running import OutsideWrites, RunningCall
 from ..calls.started import NOT_RETURNED
 from ..manager import BranchId
@@ -163,6 +164,9 @@ class AdapterAlarms:
             )
 
     def _check_success(self, method: str, key: BranchId, returned: Any) -> None:
+        if is_unconfirmed_future(returned):
+            self._alarm(method, key, RETURNED_FUTURE)
+            return
         if isinstance(returned, Exception):
             what = f"the exception {type(returned).__name__}"
         elif (status := http_status(returned)) is not None and status >= 400:

@@ -12,6 +12,7 @@
     leaves a task that may or may not use the branch              waits briefly; a later use raises an alarm
     never awaits a statement, or a coroutine holding the branch   not_awaited
     does the same in a thread to which it has handed the branch   not_awaited
+    never awaits any other coroutine                              raises an alarm
     drops an async generator that holds a block                   waits until the event loop has closed it
     never enters or never leaves a block                          not_entered
     runs two statements at once                                   concurrent_statements
@@ -19,6 +20,7 @@
     leaves unsaved changes in a session of its own                raises an alarm (see `other_sessions`)
     is a generator function, also under `contextmanager`          is_generator
     returns a `Refuse`, or a lazy `map` or `filter`               raises an alarm
+    returns an unfinished future that the call does not await     raises an alarm (see `returned_futures`)
 
 A function that returns `Started` has handed its step to background work, which may read the branch's names and must not
 delay the answer. Only tasks that have already run a statement are waited for then.
@@ -47,6 +49,7 @@ from .references import (
     unfinished_elsewhere,
     watch_dropped_coroutines,
 )
+from .returned_futures import RETURNED_FUTURE, is_unconfirmed_future
 from .rollbacks import report_losses
 from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
 from .started import Started, check_completion
@@ -296,6 +299,12 @@ def _raise_mistake(call: RunningCall, error: Exception) -> None:
 
 
 def _returned(planned: Call, call: RunningCall, value: object) -> Any:
+    if call.unawaited is not None:
+        what = (
+            f"called {call.unawaited}() without await, so that call did not run and will not be retried. Await it, or "
+            "use a synchronous client in a plain function. To discard a coroutine on purpose, call its close() method"
+        )
+        call.alarm(what, is_loss=True, fails_rehearsal=False)
     if isinstance(value, Started):
         call.writes = OutsideWrites.DECLARED  # the rest of the step is outside the branch by design
         call.failed_tasks.clear()
@@ -306,6 +315,8 @@ def _returned(planned: Call, call: RunningCall, value: object) -> Any:
     elif type(value) in (map, filter):
         what = f"returned a {type(value).__name__} object, which runs nothing until it is iterated: use a for loop"
         call.alarm(what, is_loss=True, fails_rehearsal=False)
+    elif value is not None and is_unconfirmed_future(value):
+        call.alarm(RETURNED_FUTURE, is_loss=True, fails_rehearsal=False)
     elif planned.is_step:
         check_completion(call, value, declares_started=planned.declares_started)
     if planned.check_result is not None and value is not None:

@@ -1,8 +1,8 @@
 """Finds the application's own coroutines and tasks that hold a branch.
 
 After `debit(branch, 5)` without `await`, or `create_task(debit(branch, 5))`, the branch has seen no statement yet. The
-only evidence of the missing work is a coroutine with the branch among its variables. Coroutines and tasks that do not
-hold the branch are ignored.
+only evidence of the missing work is a coroutine with the branch among its variables. Tasks that do not hold the
+branch are ignored. A dropped coroutine that does not hold it, such as `producer.send(...)`, only causes an alarm.
 """
 
 import asyncio
@@ -55,9 +55,11 @@ def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
         return True
     if call is not None and _concerns(call, coroutine):
         report = never_awaited
-    elif not is_off_loop():
-        return False
     else:
+        if call is not None and call.unawaited is None and not call.over and not is_collected():
+            call.unawaited = getattr(coroutine, "__qualname__", "a coroutine")
+        if not is_off_loop():
+            return False
         call = next((each for each in calls_by_branch.copy().values() if _concerns(each, coroutine)), None)
         report = unfinished_elsewhere
     if call is None or _deferred(call, coroutine):

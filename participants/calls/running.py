@@ -73,6 +73,7 @@ class RunningCall:
         "task",
         "tasks",
         "tree",
+        "unawaited",
         "unstarted",
         "writes",
         "wrote_outside",
@@ -96,6 +97,8 @@ class RunningCall:
         """The first mistake. It fails the call even if the function catches the exception."""
         self.unstarted: dict[object, Coroutine[Any, Any, Any]] = {}
         """Statements that were created and have not begun to run."""
+        self.unawaited: str | None = None
+        """The name of the first coroutine that was dropped without being awaited, and did not hold the branch."""
         self.elsewhere: dict[object, Coroutine[Any, Any, Any]] = {}
         """Coroutines that must not be left unfinished, and that other threads or unrelated tasks have created."""
         self.blocks: dict[Any, str] = {}

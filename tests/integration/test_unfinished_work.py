@@ -920,3 +920,48 @@ async def test_a_task_that_will_write_and_does_not_end_fails_the_operation(bench
     assert reason.startswith("not_awaited: work left a task")
     assert "the operation is over" in str(task.exception())
     assert await bench.balance("ann") == 100
+
+
+async def send_to_broker():
+    return asyncio.get_running_loop().create_future()
+
+
+async def forgets_to_await_a_message(branch):
+    await branch.execute(PAY)
+    send_to_broker()
+
+
+def cannot_await_a_message(branch):
+    branch.execute(PAY)
+    globals()["send_to_broker"]()
+
+
+@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.parametrize("work", [forgets_to_await_a_message, cannot_await_a_message])
+async def test_a_missing_await_outside_the_branch_raises_an_alarm(postgres_bench, role, work):
+    with running.recorded_alarms() as alarms, pytest.warns(RuntimeWarning, match="never awaited"):
+        assert await run_as(postgres_bench, role, work) is None
+    assert ["called send_to_broker() without await" in each for each in alarms] == [True]
+    assert await postgres_bench.balance("ann") == 99
+
+
+@pytest.mark.filterwarnings("ignore:coroutine 'send_to_broker' was never awaited")
+async def test_a_closed_or_cancelled_coroutine_raises_no_alarm(postgres_bench):
+    async def work(branch):
+        send_to_broker().close()
+        asyncio.create_task(asyncio.wait_for(send_to_broker(), 60)).cancel()
+        await branch.execute(PAY)
+
+    with running.recorded_alarms() as alarms:
+        assert await run_as(postgres_bench, "operation", work) is None
+        gc.collect()
+    assert alarms == []
+
+
+async def test_a_handler_that_returns_an_unfinished_future_raises_an_alarm(postgres_bench):
+    async def work(branch):
+        return await send_to_broker()
+
+    with running.recorded_alarms() as alarms:
+        await run_as(postgres_bench, "event handler", work)
+    assert ["returned a future without waiting" in each for each in alarms] == [True]

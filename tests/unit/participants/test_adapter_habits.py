@@ -1,6 +1,7 @@
 """Ordinary habits in a `PerBranchManager` either work or are reported."""
 
 import asyncio
+import concurrent.futures
 import functools
 import socket
 import urllib.request
@@ -250,6 +251,20 @@ async def test_a_compensation_that_returns_its_failure_is_reported(opened, caplo
         await adapter.send(Do)
         assert isinstance(await adapter.send(Undo), Acked)
     assert logged in caplog.text if logged else "counts as success" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", [asyncio.Future, concurrent.futures.Future])
+@pytest.mark.parametrize("state", ["pending", "failed", "succeeded"])
+async def test_a_step_that_returns_an_unconfirmed_future_raises_an_alarm(opened, caplog, kind, state):
+    async with opened(Returning) as adapter:
+        adapter.result = future = kind()
+        if state == "failed":
+            future.set_exception(ConnectionError())
+            future.exception()
+        elif state == "succeeded":
+            future.set_result(None)
+        await adapter.send(Do, kind="retry")
+    assert ("Returning.do returned a future without waiting" in caplog.text) == (state != "succeeded")
 
 
 async def test_a_pivot_that_returns_an_error_response_raises_an_alarm(opened, caplog):
