@@ -78,11 +78,12 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
         by_hand += f"; afterwards, start {participant} again"
     if [row["branch"] for row in txn["branches"]] == [branch, DELIVERED]:
         give_up = (
+            f"save any data that you need (outlast tx show {gid} --json), and then "
             "give up the subscriber's stuck events on this topic: "
             f"outlast tx give-up --participant {participant} --topic {branch}"
         )
         if covers := txn.get("covers"):
-            by_hand = f"{'' if stuck else 'wait until it is stuck, and '}{give_up}"
+            by_hand = f"{'' if stuck else 'wait until it is stuck, '}{give_up}"
             by_hand += f" (this includes all {len(covers)} events of this batch)"
         elif stuck and each["for"] == "step":
             by_hand = f"{give_up}; or skip only this event: {resolve} --commit --note '...'"

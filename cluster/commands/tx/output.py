@@ -211,7 +211,9 @@ def _details(
         ahead = [name for name in branch.get("after", ()) if name in branches and branches[name]["state"] != "done"]
         yield f"waiting for {', '.join(ahead) or 'the decision'}"
     if "payload" in branch and branch["state"] in ("waiting", "running", "started", "undoing"):
-        yield f"payload {_shortened(json_shown(branch['payload']))}"
+        payload = json_shown(branch["payload"])
+        hint = " (truncated; --json shows all of it)" if len(payload) > _LONGEST else ""
+        yield f"payload {_shortened(payload)}{hint}"
 
 
 # ------------------------------------------------------------------------------------------------ shared

@@ -154,7 +154,7 @@ def test_a_saga_shows_its_key_and_the_payloads_of_open_steps(printed):
     _, key, _, stock, desk = printed(saga(*asked, key="ann/order-1700"))
     assert key == "  key: ann/order-1700"
     assert stock.endswith("done")
-    assert desk.endswith(f'payload {{"text": "{text[:107]}...')
+    assert desk.endswith(f'payload {{"text": "{text[:107]}... (truncated; --json shows all of it)')
 
 
 @pytest.fixture
