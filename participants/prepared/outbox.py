@@ -189,7 +189,6 @@ class SqlOutbox:
                 duplicates = {copy.id for copy in skipped} | {copy.id for copy in copies if copy.has_new_id}
                 skipped = await self._transfer(connection, copies, duplicates)
             moved = skipped == []
-        await self._reach_standbys()
         self._waiting_rows += len(copies) if moved else 0
         return (min(copy.n for copy in copies), max(copy.n for copy in copies)) if moved else None
 
@@ -344,6 +343,10 @@ class SqlOutbox:
             ]
             if found:
                 await connection.settled()
+        if found:
+            # MariaDB shows a commit before a replica has it. If a failover lost that commit, the publishing step would
+            # run again, and the subscriber would receive its event twice.
+            await self._reach_standbys()
         return found
 
     async def left(self, listener: str, ids: Collection[str]) -> Collection[str]:
