@@ -586,7 +586,7 @@ def restart(facts: ClusterFacts) -> Restart:
     if down:
         parts.append(f"{', '.join(down)} would not respond to a new leader either")
     if contradicting:
-        parts.append(f"{', '.join(contradicting)} would contradict a new leader too")
+        parts.append(f"{', '.join(contradicting)} would report the same conflicting state to a new leader")
     if len(decided) < len(facts.unfinished):
         parts.append("a new leader would wait for the same participants, applications and approvals")
     return Restart(helps=False, why="; ".join(parts))

@@ -73,7 +73,8 @@ def standby_away(where: str, waiting: tuple[int, float], todo: str) -> Iterable[
     """
     commits, age_s = waiting
     if age_s > _STANDBY_AWAY_S:
-        what = f"{commits} commits are waiting for a standby, the oldest for {age_s:.0f} s, so every branch is blocked"
+        subject = "1 commit has" if commits == 1 else f"{commits} commits have"
+        what = f"{subject} waited up to {age_s:.0f} s for a standby, so every branch is blocked"
         yield finding(where, Severity.CRITICAL, "standby_away", what, todo)
 
 

@@ -20,6 +20,14 @@ from typing import Any, Final
 from outlast.participants.mariadb.flavor import MARIADB, NOT_DETACHING, Flavor
 from outlast.participants.mariadb.manager import DRIVER_MISSING, MariaDbSettings
 from outlast.participants.mariadb.names import Xid, read_name, xid_in
+from outlast.participants.mariadb.replication_status import (
+    FALLEN_BACK,
+    FALLEN_BACK_REMEDY,
+    WRITABLE_REPLICA,
+    WRITABLE_REPLICA_REMEDY,
+    ReplicationStatus,
+    replication_status,
+)
 
 from .findings import (
     Finding,
@@ -40,7 +48,7 @@ _CACHE_EXPIRY_S: Final = 0.15
 _SETTINGS: Final = (
     *("innodb_flush_log_at_trx_commit", "log_bin", "sync_binlog", "innodb_doublewrite", "read_only"),
     *("wsrep_on", "legacy_xa_rollback_at_disconnect", "binlog_storage_engine", "version"),
-    *("xa_detach_on_prepare", "group_replication_group_name"),
+    *("xa_detach_on_prepare", "group_replication_group_name", "binlog_format"),
     *("rpl_semi_sync_master_enabled", "rpl_semi_sync_source_enabled"),
 )
 _TRANSACTIONS_SQL: Final = """
@@ -57,9 +65,6 @@ SELECT id, time, LEFT(info, 200) FROM information_schema.PROCESSLIST WHERE state
 """
 _REPLICAS_SQL: Final = """
 SELECT COUNT(*), COALESCE(MAX(time), 0) FROM information_schema.PROCESSLIST WHERE state LIKE 'Waiting for semi-sync%'
-"""
-_FOLLOWERS_SQL: Final = """
-SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE command LIKE 'Binlog Dump%'
 """
 _STEPS_SQL: Final = """
 SELECT 1 FROM information_schema.TABLES WHERE table_schema = DATABASE() AND table_name = 'outlast_step'
@@ -95,7 +100,6 @@ class MariaDbFacts:
     locks_hidden: the user may not read the tables of locks.
     metadata: the connections that wait for a metadata lock, whose holder the server does not report.
     unreplicated: the number of commits that wait for a replica, and the longest wait.
-    replicas: the number of connections that receive the binary log.
     formats: the format IDs of the names in `prepared`.
     steps_kept: by cluster, the number of step records unchanged for an hour, in the DSN's database.
     """
@@ -112,7 +116,7 @@ class MariaDbFacts:
     locks_hidden: bool = False
     metadata: Sequence[tuple[int, float, str]] = ()
     unreplicated: tuple[int, float] = (0, 0.0)
-    replicas: int = 0
+    replication: ReplicationStatus = field(default_factory=ReplicationStatus)
     steps_kept: Mapping[str, int] = field(default_factory=dict)
     trouble: str | None = None
     now: float = field(default_factory=time.time)
@@ -182,7 +186,7 @@ async def look(where: str, dsn: str) -> MariaDbFacts:
         facts.prepared = [*facts.formats]
         ((commits, age_s),) = await session.rows(_REPLICAS_SQL + flavor.quietly)
         facts.unreplicated = int(commits), float(age_s)
-        facts.replicas = int((await session.rows(_FOLLOWERS_SQL + flavor.quietly))[0][0])
+        facts.replication = await replication_status(session, is_semi_sync=_is_semi_sync(facts))
         if await session.rows(_STEPS_SQL):  # the table is visible only with a privilege on it
             facts.steps_kept = {str(cluster): int(kept) for cluster, kept in await session.rows(_KEPT_SQL)}
     except (asyncmy.errors.MySQLError, *LOST) as error:
@@ -420,20 +424,14 @@ def _settings(facts: MariaDbFacts) -> Iterable[Finding]:
             "this server is configured for Group Replication, which participants do not support",
             "use a single server, or semi-synchronous replication",
         )
-    source = facts.flavor.semi_sync_source
-    if facts.replicas and not any(name.startswith("rpl_semi_sync") and value == "ON" for name, value in shown.items()):
+    if shown.get("log_bin") == "ON" and shown.get("binlog_format") == "STATEMENT":
         yield about(
-            Severity.INFO,  # the replica may only serve reads, or be a change data capture tool
-            "votes_not_replicated",
-            "replication is asynchronous: a failover to a replica can lose prepared and committed branches",
-            f"if a replica may take over, turn on {source}_enabled (`outlast help MARIADB`)",
+            Severity.CRITICAL,
+            "statement_binlog",
+            "binlog_format is STATEMENT, so participants cannot write on new connections",
+            f"SET GLOBAL binlog_format = ROW; {forever}. Then restart the participants",
         )
-    yield from standby_away(
-        facts.where,
-        facts.unreplicated,
-        f"make sure that a replica is connected ({source.capitalize()}_clients), or stop requiring one: SET GLOBAL "
-        f"{source}_enabled = OFF",
-    )
+    yield from _replication(facts)
     if shown.get("innodb_doublewrite") == "OFF":
         yield about(
             Severity.WARNING,
@@ -443,3 +441,34 @@ def _settings(facts: MariaDbFacts) -> Iterable[Finding]:
         )
     if shown.get("read_only", "OFF") != "OFF" and facts.prepared:
         yield only_reads(facts.where)
+
+
+def _is_semi_sync(facts: MariaDbFacts) -> bool:
+    return any(name.startswith("rpl_semi_sync") and value == "ON" for name, value in facts.settings.items())
+
+
+def _replication(facts: MariaDbFacts) -> Iterable[Finding]:
+    about = partial(finding, facts.where)
+    if facts.replication.is_writable_replica:
+        yield about(
+            Severity.INFO if facts.replication.replicas else Severity.WARNING,
+            "writable_replica",
+            WRITABLE_REPLICA,
+            WRITABLE_REPLICA_REMEDY,
+        )
+    if facts.replication.has_fallen_back:
+        yield about(Severity.WARNING, "votes_not_replicated", FALLEN_BACK, FALLEN_BACK_REMEDY)
+    source = facts.flavor.semi_sync_source
+    if facts.replication.replicas and not _is_semi_sync(facts):
+        yield about(
+            Severity.INFO,  # the replica may only serve reads, or be a change data capture tool
+            "votes_not_replicated",
+            "replication is asynchronous: a failover to a replica can lose prepared and committed branches",
+            f"if a replica may take over, turn on {source}_enabled (`outlast help MARIADB`)",
+        )
+    yield from standby_away(
+        facts.where,
+        facts.unreplicated,
+        f"make sure that a replica is connected ({source.capitalize()}_clients), or stop requiring one, and accept "
+        f"that a failover can lose data: SET GLOBAL {source}_enabled = OFF",
+    )

@@ -201,7 +201,7 @@ class Relay:
         try:
             await self._end(events, listener)
         except Unavailable as error:
-            _log.warning("an event that was delivered is still in its table: %s", error)
+            _log.warning("the deletion of a delivered event from outlast_delivery will be retried: %s", error)
             return None
         except Exception:  # noqa: BLE001  # the same request may have messages of others, who would wait in vain
             _log.exception("unhandled exception: an event that was delivered is still in its table")

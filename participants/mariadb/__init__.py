@@ -36,6 +36,7 @@ servers; where this package says MariaDB, it also means MySQL, except for what `
     names               XA names of branches, and the statements that insert their markers
     restarts            after a server restart, delays new work until the older branches are decided
     replicas            with semi-synchronous replication, delays answers until a replica has the changes
+    replication_status  finds replication states in which committed data can be lost
     holders             identifies the holders of the locks that branches wait for
     checks              checks the server's settings
     errors              maps MariaDB's errors to votes

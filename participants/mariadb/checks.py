@@ -127,7 +127,7 @@ def _check_variables(shown: dict[str, str], connections: int, *, accept_unsafe: 
         _log.warning("%s", text)
     if shown["log_bin"] == "ON" and shown.get("binlog_format") == "STATEMENT":
         raise Misconfigured(
-            "branches are READ COMMITTED, which binlog_format = STATEMENT cannot log: SET GLOBAL binlog_format = ROW"
+            "binlog_format is STATEMENT, but Outlast needs ROW or MIXED: SET GLOBAL binlog_format = ROW"
         )
     if int(shown["max_connections"]) <= connections:
         raise Misconfigured(

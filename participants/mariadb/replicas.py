@@ -13,6 +13,7 @@ participant. Until then the participant starts no new work, because each message
 """
 
 import asyncio
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -22,7 +23,17 @@ from ..prepared.batcher import Batcher
 from ..prepared.connection_queue import Rank
 from .connections import Connections
 from .flavor import MARIADB, MYSQL
+from .replication_status import (
+    FALLEN_BACK,
+    FALLEN_BACK_REMEDY,
+    WRITABLE_REPLICA,
+    WRITABLE_REPLICA_REMEDY,
+    ReplicationStatus,
+    replication_status,
+)
 from .session import Session
+
+_log = logging.getLogger(__name__)
 
 _NO_REPLICA: Final = (
     "no replica has acknowledged the changes, and this server's commits wait for one (semi-synchronous replication)"
@@ -48,6 +59,7 @@ class Replicas:
         self._connections, self._within_s = connections, within_s
         self._rounds: Batcher[None, None] = Batcher(self._commit, at_most=_WAITERS)
         self.are_waited_for = False
+        self._status = ReplicationStatus()
         self._committing: Session | None = None
         """The connection of the extra transaction in progress."""
         self._overdue = False
@@ -63,11 +75,19 @@ class Replicas:
             self._committing.close()
 
     async def look(self, session: Session) -> None:
-        """Finds out whether commits wait for replicas. Raises the driver's errors."""
+        """Finds out whether commits wait for replicas, and logs any new risk. Raises the driver's errors."""
         # MySQL also has an older plugin, whose variables have MariaDB's names.
         names = tuple(f"{each.semi_sync_source}_enabled".upper() for each in (MARIADB, MYSQL))
         find = f"SELECT variable_value FROM {session.flavor.system}.global_variables WHERE variable_name IN %s"  # noqa: S608
         self.are_waited_for = any(str(value) == "ON" for (value,) in await session.rows(find, (names,)))
+        before, now = self._status, await replication_status(session, is_semi_sync=self.are_waited_for)
+        self._status = now
+        if now.is_writable_replica and not before.is_writable_replica:
+            # Branches are not refused, because the server may replicate only other databases.
+            level, prefix = (logging.WARNING, "") if now.replicas else (logging.ERROR, "ALARM: ")
+            _log.log(level, "%s%s: %s", prefix, WRITABLE_REPLICA, WRITABLE_REPLICA_REMEDY)
+        if now.has_fallen_back and not before.has_fallen_back:
+            _log.warning("%s: %s", FALLEN_BACK, FALLEN_BACK_REMEDY)
 
     def suspect(self) -> None:
         """Makes `require` fail until a replica has answered, because a statement has timed out."""
@@ -100,7 +120,7 @@ class Replicas:
     async def _commit(self, _waiting: Sequence[None]) -> None:
         """Commits the extra transaction, and waits for a replica as long as the server does."""
         self._overdue = False
-        async with self._connections.borrow(_NO_REPLICA, Rank.COMMIT) as session:
+        async with self._connections.borrow("cannot confirm that the changes were replicated", Rank.COMMIT) as session:
             self._committing = session
             # The row is private to this connection, and uses a name that no cluster can have.
             insert, delete = (statement.format(session.id) for statement in _NOTHING)

@@ -27,7 +27,7 @@ from .user_variables import UserVariables
 
 _log = logging.getLogger(__name__)
 
-ONLY_READS: Final = "this {} server is read-only: it is a replica, or read_only is on"
+ONLY_READS: Final = "this {} server is read-only: point the DSN at the primary, or wait for the failover"
 
 _RESET: Final = 0x1F
 """COM_RESET_CONNECTION."""

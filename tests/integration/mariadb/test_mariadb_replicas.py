@@ -364,3 +364,59 @@ async def test_a_connection_that_has_inherited_the_id_of_a_branch_is_not_killed(
         assert await insist(bench.commit, gid) == acked(gid)
         await bench.sql("COMMIT")
         assert (await bench.balance("zed"), await bench.balance("ann")) == (1, 90)
+
+
+async def test_an_event_is_withheld_until_a_replica_has_it():
+    async with pair_with_bench("mariadb", **IMPATIENT) as (pair, bench):
+        outbox = bench.manager.outbox
+        insert = (
+            "INSERT INTO test.outlast_delivery(listener, n, id, topic, `key`, data, at)"
+            " VALUES ('mail', 1, 'e', 't', 'k', '{}', NOW())"
+        )
+        pair.replica.pause()
+        try:
+            commit = asyncio.create_task(pair.source.single(insert))
+            await eventually(lambda: insist(outbox.left, "mail", ["e"]), "the primary shows the unreplicated event")
+            with pytest.raises(Unavailable):
+                await outbox.waiting("mail", 0, (), 10)
+            with pytest.raises(Unavailable):
+                await outbox.next_of("mail", ["k"])
+        finally:
+            pair.replica.resume()
+        await commit
+        assert [event.id for event in await insist(outbox.waiting, "mail", 0, (), 10)] == ["e"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_unsafe_replication_is_reported(kind, caplog):
+    async def findings(server):
+        report = Report()
+        judge(await look("db", server.dsn("test")), report, cluster=None, known={}, limit_s=60)
+        assert report.seen
+        return {each.code for each in report.findings} & {
+            "writable_replica",
+            "votes_not_replicated",
+            "statement_binlog",
+        }
+
+    async with pair_with_bench(kind) as (pair, bench):
+        assert await findings(pair.source) == set()
+        assert "the database server" not in caplog.text
+        await pair.source.create_database("last")
+        await eventually(lambda: pair.replica.single("SHOW DATABASES LIKE 'last'"), "the replica has caught up")
+        assert await findings(pair.replica) == {"writable_replica"}
+        await bench.stop()
+        bench.server, bench.socket = pair.replica, pair.replica.socket
+        await bench.start()
+        assert "ALARM: the database server is a replica" in caplog.text
+        await bench.stop()
+        await pair.replica.single("SET GLOBAL read_only = ON")
+        assert await findings(pair.replica) == set()
+        await pair.replica.single("STOP REPLICA; SET GLOBAL read_only = OFF; SET GLOBAL binlog_format = STATEMENT")
+        assert await findings(pair.replica) == {"statement_binlog"}
+
+        await pair.source.single(f"SET GLOBAL {pair.variables}_timeout = 1; DROP DATABASE `last`")
+        assert await findings(pair.source) == {"votes_not_replicated"}
+        bench.server, bench.socket = pair.source, pair.source.socket
+        await bench.start()
+        assert "has fallen back to asynchronous replication" in caplog.text
