@@ -424,7 +424,7 @@ def _settings(facts: MariaDbFacts) -> Iterable[Finding]:
             "this server is configured for Group Replication, which participants do not support",
             "use a single server, or semi-synchronous replication",
         )
-    if shown.get("log_bin") == "ON" and shown.get("binlog_format") == "STATEMENT":
+    if shown.get("log_bin") == "ON" and shown.get("binlog_format") == "STATEMENT" and shown.get("read_only") == "OFF":
         yield about(
             Severity.CRITICAL,
             "statement_binlog",

@@ -7,7 +7,7 @@ import logging
 import re
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 import asyncmy.errors
@@ -274,21 +274,10 @@ async def unfit_tables(session: Session, left_alone: frozenset[str]) -> str | No
 
 
 class Fitness:
-    """Rechecks every `every_s` seconds that branches can be rolled back and would survive a crash.
+    """Rechecks every `every_s` seconds that branches can be rolled back and would survive a crash."""
 
-    also: another check to run at the same time.
-    """
-
-    def __init__(
-        self,
-        left_alone: frozenset[str],
-        *,
-        accept_unsafe: bool,
-        every_s: float,
-        also: Callable[[Session], Awaitable[None]],
-    ) -> None:
+    def __init__(self, left_alone: frozenset[str], *, accept_unsafe: bool, every_s: float) -> None:
         self._left_alone, self._accept_unsafe, self._every_s = left_alone, accept_unsafe, every_s
-        self._also = also
         self._unfit: str | None = None
         """The reason for refusing all branches, or None while the server passes the checks."""
         self._due_s = 0.0
@@ -302,7 +291,6 @@ class Fitness:
         if time.monotonic() < self._due_s:
             return
         self._due_s = time.monotonic() + self._every_s
-        await self._also(session)
         tables = await unfit_tables(session, self._left_alone)
         lazy = None if self._accept_unsafe else await forgets_in_a_crash(session)
         for wrong in (tables, lazy):

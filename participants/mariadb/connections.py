@@ -46,6 +46,9 @@ class Connections:
         self._address, self._settings, self._on_timeout = address, settings, on_timeout
         self._left_alone, self._accept_unsafe = left_alone, accept_unsafe
         self._sessions: weakref.WeakSet[Session] = weakref.WeakSet()
+        self._server: str | None = None
+        self.generation = 0
+        """Increases whenever a new connection shows that the server has been restarted or replaced."""
         attempts = Attempts(self._connect)
         self.connect = attempts.connect
         """Opens a connection outside the pools. Raises `Unavailable`."""
@@ -90,6 +93,8 @@ class Connections:
         except (asyncmy.errors.MySQLError, *LOST) as error:
             session.close()
             raise unavailable("could not set up a connection", error) from error
+        if session.server != self._server:
+            self._server, self.generation = session.server, self.generation + 1
         self._leave_other_servers(session)
         self._sessions.add(session)
         return session

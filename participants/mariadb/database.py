@@ -9,6 +9,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import asyncmy.errors
@@ -22,6 +23,7 @@ from ..prepared.connection import Connection, Locked
 from ..prepared.connection_queue import Rank
 from ..prepared.database import ROW, PreparedDatabase, Tombstone
 from ..prepared.lock_watch import LockWatch, Wait
+from ..prepared.outbox import Barrier
 from .checks import Fitness, identity_of
 from .connections import Connections
 from .decisions import GRACE_S, Decisions, Held
@@ -71,9 +73,7 @@ class MariaDbDatabase(PreparedDatabase):
             on_timeout=self._timed_out,
         )
         self._replicas = Replicas(self.connections, settings.statement_within_s)
-        self._fitness = Fitness(
-            left_alone, accept_unsafe=accept_unsafe, every_s=settings.tables_every_s, also=self._replicas.look
-        )
+        self._fitness = Fitness(left_alone, accept_unsafe=accept_unsafe, every_s=settings.tables_every_s)
         self._watch = LockWatch(self._who_holds, self.prepared, lock_within_s(settings))
         self._restarts = Restarts(address.database, lock_within_s(settings))
         words = dialect(address.database, lambda: self.connections.flavor)
@@ -112,11 +112,12 @@ class MariaDbDatabase(PreparedDatabase):
             if not self._replicas.are_waited_for:  # otherwise the write in `is_decided` might wait for a replica
                 await self._restarts.is_decided(session)
         self._fitness.checked()
+        self._replicas.watch()
 
     async def close(self) -> None:
         """Closes all connections. Prepared branches remain, and are found again at the next start."""
         await self._watch.close()
-        self._replicas.close()
+        await self._replicas.close()
         await self._kept.close()
         await self.connections.close()
 
@@ -124,9 +125,9 @@ class MariaDbDatabase(PreparedDatabase):
         """With semi-synchronous replication, raises `Unavailable` while no replica acknowledges commits."""
         self._replicas.require()
 
-    async def reach_standbys(self) -> None:
-        """With semi-synchronous replication, waits until a replica has received all changes so far."""
-        await self._replicas.reach()
+    def durability_barrier(self) -> Barrier:
+        """With semi-synchronous replication, the barrier waits until a replica has received all earlier changes."""
+        return partial(self._replicas.reach, self.connections.generation)
 
     def _timed_out(self) -> None:
         self._replicas.suspect()

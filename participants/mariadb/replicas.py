@@ -14,6 +14,7 @@ participant. Until then the participant starts no new work, because each message
 
 import asyncio
 import logging
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -39,6 +40,10 @@ _NO_REPLICA: Final = (
     "no replica has acknowledged the changes, and this server's commits wait for one (semi-synchronous replication)"
 )
 
+LOOK_EVERY_S: Final = 1.0
+STATUS_EVERY_S: Final = 30.0
+"""The status is read less often than the settings, because that lists all of the server's connections."""
+
 _PATIENCE_S: Final = 60.0
 """How long the extra transaction waits before its connection is considered lost."""
 
@@ -59,27 +64,60 @@ class Replicas:
         self._connections, self._within_s = connections, within_s
         self._rounds: Batcher[None, None] = Batcher(self._commit, at_most=_WAITERS)
         self.are_waited_for = False
-        self._status = ReplicationStatus()
+        self._were_ever_waited_for = self._has_binary_log = False
+        self._status, self._status_due_s = ReplicationStatus(), 0.0
+        self._generation = 0
+        """The value of `Connections.generation` when the status was last read."""
+        self._watcher: asyncio.Task[None] | None = None
         self._committing: Session | None = None
         """The connection of the extra transaction in progress."""
         self._overdue = False
         self._probe: asyncio.Task[None] | None = None
         """Waits for an extra transaction after a statement has timed out."""
 
-    def close(self) -> None:
+    def watch(self) -> None:
+        """Repeats `look` in the background, because semi-synchronous replication can be enabled at any time."""
+        self._watcher = asyncio.create_task(self._watch())
+
+    async def close(self) -> None:
         """Stops waiting for replicas."""
+        if self._watcher is not None:
+            self._watcher.cancel()
+            await asyncio.wait([self._watcher])
         self.are_waited_for = False
         if self._probe is not None:
             self._probe.cancel()
         if self._committing is not None:
             self._committing.close()
 
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_EVERY_S)
+            # A server without a binary log has no replicas, and must be restarted to get one.
+            if not self._has_binary_log and self._generation == self._connections.generation:
+                continue
+            try:
+                async with self._connections.borrow("cannot check the replication settings", Rank.LISTING) as session:
+                    await self.look(session)
+            except Unavailable as error:  # the work that an outage affects reports it
+                _log.debug("%s", error)
+            except Exception:  # noqa: BLE001  # one failure must not end the protection
+                _log.exception("the check of the replication settings has failed, and will be repeated")
+
     async def look(self, session: Session) -> None:
         """Finds out whether commits wait for replicas, and logs any new risk. Raises the driver's errors."""
+        generation = self._connections.generation
         # MySQL also has an older plugin, whose variables have MariaDB's names.
-        names = tuple(f"{each.semi_sync_source}_enabled".upper() for each in (MARIADB, MYSQL))
-        find = f"SELECT variable_value FROM {session.flavor.system}.global_variables WHERE variable_name IN %s"  # noqa: S608
-        self.are_waited_for = any(str(value) == "ON" for (value,) in await session.rows(find, (names,)))
+        names = [f"{each.semi_sync_source}_enabled" for each in (MARIADB, MYSQL)]
+        rows = await session.rows("SHOW GLOBAL VARIABLES WHERE Variable_name IN %s", (("log_bin", *names),))
+        enabled = {str(name) for name, value in rows if str(value) == "ON"}
+        self._has_binary_log, self.are_waited_for = "log_bin" in enabled, not enabled.isdisjoint(names)
+        self._were_ever_waited_for |= self.are_waited_for
+        if generation != self._generation or time.monotonic() >= self._status_due_s:
+            await self._report_risks(session)
+            self._generation, self._status_due_s = generation, time.monotonic() + STATUS_EVERY_S
+
+    async def _report_risks(self, session: Session) -> None:
         before, now = self._status, await replication_status(session, is_semi_sync=self.are_waited_for)
         self._status = now
         if now.is_writable_replica and not before.is_writable_replica:
@@ -106,16 +144,21 @@ class Replicas:
         if self._probe is not None or (self._committing is not None and self._overdue):
             raise Unavailable(_NO_REPLICA)
 
-    async def reach(self) -> None:
-        """Waits until a replica has received all changes made before this call. Raises `Unavailable`."""
-        if not self.are_waited_for:
-            return
-        try:
-            async with asyncio.timeout(self._within_s):
-                await self._rounds.add(None)
-        except TimeoutError:
-            self._overdue = True
-            raise Unavailable(_NO_REPLICA) from None
+    async def reach(self, generation: int) -> None:
+        """Waits until a replica has received all changes made before this call. Raises `Unavailable`.
+
+        generation: the value of `Connections.generation` before the changes were made or read.
+        """
+        if self.are_waited_for:
+            try:
+                async with asyncio.timeout(self._within_s):
+                    await self._rounds.add(None)
+            except TimeoutError:
+                self._overdue = True
+                raise Unavailable(_NO_REPLICA) from None
+        # A commit on a promoted replica says nothing about changes that were made on the old primary.
+        if self._were_ever_waited_for and generation != self._connections.generation:
+            raise Unavailable("the database server was restarted or replaced before a replica confirmed the changes")
 
     async def _commit(self, _waiting: Sequence[None]) -> None:
         """Commits the extra transaction, and waits for a replica as long as the server does."""

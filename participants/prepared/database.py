@@ -17,7 +17,7 @@ from .connection import Connection, Connections, Dialect, Locked, storable
 from .connection_queue import Rank
 from .local_transactions import Transactions
 from .lock_watch import LockWatch
-from .outbox import SqlOutbox
+from .outbox import Barrier, SqlOutbox
 from .reservation_database import ReservationDatabase
 from .settings import PreparedSettings
 from .step_database import StepDatabase
@@ -114,7 +114,7 @@ class PreparedDatabase(ABC):
         self._branches, self._horizons = f"{dialect.schema}outlast_branches", f"{dialect.schema}outlast_horizons"
         self.steps = StepDatabase(connections, transactions, dialect)
         self.reservations = ReservationDatabase(connections, transactions, dialect, operations, settings)
-        self.outbox = SqlOutbox(connections, dialect, self.reach_standbys)
+        self.outbox = SqlOutbox(connections, dialect, self.durability_barrier)
         self._looks = {rank: Batcher(partial(self._look, rank)) for rank in Rank}
         """Concurrent lookups of the same rank share one query."""
 
@@ -127,10 +127,15 @@ class PreparedDatabase(ABC):
         """Closes all connections, also after `open` has failed."""
 
     def require_standbys(self) -> None:  # noqa: B027  # most need nothing of it
-        """Raises `Unavailable` if nothing would become durable now. For databases whose `reach_standbys` waits."""
+        """Raises `Unavailable` if nothing would become durable now. For databases with a `durability_barrier`."""
 
-    async def reach_standbys(self) -> None:  # noqa: B027  # likewise
-        """Waits until all previous work is durable, for databases whose other methods do not wait for that."""
+    def durability_barrier(self) -> Barrier:
+        """Returns a function that waits until everything that was read or written since this call is durable.
+
+        It is for databases whose other methods do not wait for that. Obtain it before the work, so that it can notice
+        a failover in between.
+        """
+        return _already_durable
 
     @abstractmethod
     def unfit(self, gid: Gid, branch: str) -> str | None:
@@ -317,3 +322,7 @@ class PreparedDatabase(ABC):
             rows = await connection.rows(find, (cluster, above, min(below, NUMBER_LIMIT - 1), at_most))
             await connection.delete(self._branches, cluster, [(int(number), str(branch)) for number, branch in rows])
         return len(rows)
+
+
+async def _already_durable() -> None:
+    """The barrier of a database whose statements wait for its standbys."""

@@ -232,15 +232,17 @@ class PreparedManager:
     async def known(self, gids: Sequence[str]) -> Known:
         """Returns the records of some transactions of one cluster."""
         parsed = [gid for gid in map(Gid.parse, gids) if gid is not None]
+        until_durable = self.database.durability_barrier()
         found = await self.database.known([gid for gid in parsed if gid.number < NUMBER_LIMIT])
-        await self.database.reach_standbys()
+        await until_durable()
         horizon = self._horizons.get(parsed[0].cluster, Horizon()) if parsed else Horizon()
         return Known(branches=tuple(found), epoch=horizon.epoch, floor=horizon.floor)
 
     async def known_steps(self, gids: Sequence[str]) -> KnownSteps:
         """Returns every recorded step of these sagas. Raises `Unavailable`."""
+        until_durable = self.database.durability_barrier()
         known = await self._steps.known([gid for gid in map(Gid.parse, gids) if gid is not None])
-        await self.database.reach_standbys()
+        await until_durable()
         return known
 
     async def sagas_left(self, since: Gid, before: Gid, at_most: int) -> Sequence[Gid]:
@@ -273,6 +275,7 @@ class PreparedManager:
             return _unfit(message, why)
         horizon = observe(self._horizons.get(gid.cluster, _NOTHING_TOLD), message.gid, stamp)
         self._horizons[gid.cluster] = horizon
+        until_durable = self.database.durability_barrier()
         try:
             self.database.require_standbys()
             if horizon.epoch > self._saved.get(gid.cluster, _NOTHING_TOLD).epoch:
@@ -281,7 +284,7 @@ class PreparedManager:
                 answer = await self._steps.answer(envelope, gid, horizon, expires_s)
             else:
                 answer = await self._settle(gid, envelope, horizon, expires_s)
-            await self.database.reach_standbys()
+            await until_durable()
             return answer
         except Expired:
             return Pending(gid=message.gid, branch=message.branch)

@@ -19,7 +19,7 @@ import time
 import uuid
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from ..events.event import Published
 from ..events.outbox import ABOUT_LIMIT, Census, Count, Left, Waiting, report_reused_id
@@ -46,6 +46,9 @@ _RENUMBERED: Final = 2**62
 
 _STATEMENT_CHARACTERS: Final = 250_000
 """The amount of event text after which `publications` starts a new statement. Encoding makes the text larger."""
+
+Barrier: TypeAlias = Callable[[], Awaitable[None]]
+"""Waits until earlier work has reached the standbys. Raises `Unavailable`."""
 
 
 class _Copy(NamedTuple):
@@ -85,12 +88,10 @@ def publications(dialect: Dialect, events: Sequence[Published]) -> Iterator[str]
 
 
 class SqlOutbox:
-    """The event tables. `reach_standbys` waits until all work is durable, for databases whose commits do not wait."""
+    """The event tables. `barrier` is the database's method `durability_barrier`."""
 
-    def __init__(
-        self, connections: Connections, dialect: Dialect, reach_standbys: Callable[[], Awaitable[None]]
-    ) -> None:
-        self._connections, self._dialect, self._reach_standbys = connections, dialect, reach_standbys
+    def __init__(self, connections: Connections, dialect: Dialect, barrier: Callable[[], Barrier]) -> None:
+        self._connections, self._dialect, self._barrier = connections, dialect, barrier
         self._careful_until_s = 0.0
         """Until this time, events are checked for locks before they are moved."""
         self._outbox, self._delivery = f"{dialect.schema}outlast_outbox", f"{dialect.schema}outlast_delivery"
@@ -335,6 +336,7 @@ class SqlOutbox:
         return await self._waiting(" UNION ALL ".join([first] * len(keys)), values)
 
     async def _waiting(self, statement: str, values: Sequence[object]) -> Sequence[Waiting]:
+        until_durable = self._barrier()
         async with self._connections.borrow("cannot look up undelivered events", Rank.LISTING) as connection:
             rows = await connection.rows(self._sized(statement), values)
             found = [
@@ -346,7 +348,7 @@ class SqlOutbox:
         if found:
             # MariaDB shows a commit before a replica has it. If a failover lost that commit, the publishing step would
             # run again, and the subscriber would receive its event twice.
-            await self._reach_standbys()
+            await until_durable()
         return found
 
     async def left(self, listener: str, ids: Collection[str]) -> Collection[str]:
@@ -384,6 +386,7 @@ class SqlOutbox:
 
     async def _change(self, *statements: str) -> int:
         """Runs statements in one transaction. Returns how many rows the last one has changed."""
+        until_durable = self._barrier()
         async with self._connections.borrow("cannot delete events", Rank.COMMIT) as connection:
             try:
                 changed = await connection.script("START TRANSACTION", *statements)
@@ -391,5 +394,5 @@ class SqlOutbox:
             except BaseException:
                 connection.close()
                 raise
-        await self._reach_standbys()
+        await until_durable()
         return changed

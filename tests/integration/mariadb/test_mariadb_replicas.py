@@ -227,7 +227,7 @@ async def test_all_that_was_answered_is_there_after_a_promotion(caplog, kind):
 
 @pytest.mark.tools
 async def test_checker_catches_a_participant_that_does_not_wait_for_the_replica(monkeypatch):
-    async def at_once(_):
+    async def at_once(_, _generation):
         pass
 
     monkeypatch.setattr("outlast.participants.mariadb.replicas.Replicas.reach", at_once)
@@ -420,3 +420,36 @@ async def test_unsafe_replication_is_reported(kind, caplog):
         bench.server, bench.socket = pair.source, pair.source.socket
         await bench.start()
         assert "has fallen back to asynchronous replication" in caplog.text
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_an_idle_participant_notices_that_semi_synchronous_replication_was_enabled(kind):
+    async with pair_with_bench(kind) as (pair, bench):
+        await pair.source.single(f"SET GLOBAL {pair.variables}_enabled = OFF")
+        await bench.restart()
+
+        async def a_lookup_writes_to_the_binary_log():
+            before = await pair.source.single("SHOW BINARY LOGS")
+            await insist(bench.manager.known, ["shop-1-1"])
+            return await pair.source.single("SHOW BINARY LOGS") != before
+
+        assert not await a_lookup_writes_to_the_binary_log()
+        await pair.source.single(f"SET GLOBAL {pair.variables}_timeout = 1; SET GLOBAL {pair.variables}_enabled = ON")
+        await eventually(a_lookup_writes_to_the_binary_log, "the participant waits for replicas")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_promoted_replica_cannot_confirm_work_on_the_old_primary(kind):
+    async with pair_with_bench(kind) as (pair, bench):
+        address = pair.source.folder / "address"
+        address.symlink_to(pair.source.socket)
+        bench.socket = address
+        await bench.restart()
+        until_durable = bench.manager.database.durability_barrier()
+        await pair.source.kill()
+        await pair.promote()
+        address.unlink()
+        address.symlink_to(pair.replica.socket)
+        assert isinstance(await step_result(do, bench, bench.gid()), Done)
+        with pytest.raises(Unavailable, match="restarted or replaced"):
+            await until_durable()

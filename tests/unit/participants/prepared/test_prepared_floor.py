@@ -13,6 +13,7 @@ from outlast.participants.prepared.settings import PreparedSettings
 async def test_a_floor_that_is_saved_with_a_new_epoch_allows_no_pruning_before_the_next_round():
     """A marker that began a moment before may not have seen it, and would come after its tombstone is gone."""
     database = AsyncMock(shows_what_may_be_lost=False, unfit=Mock(return_value=None), require_standbys=Mock())
+    database.durability_barrier = AsyncMock
     database.look.side_effect = Unavailable("it is not asked here")
     database.prune.return_value = 0
     manager = PreparedManager(database, PreparedSettings())
