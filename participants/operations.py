@@ -76,6 +76,7 @@ from outlast.coordinator.reading.renamed_fields import renamed_fields
 from .calls.batch_call import BatchCall
 from .calls.call import Call
 from .calls.outcomes import Refuse as Refuse  # noqa: PLC0414  # applications import it from here
+from .calls.returned_futures import is_unconfirmed_future
 from .calls.running import OutsideWrites, RunningCall
 from .calls.started import Started as Started  # noqa: PLC0414  # likewise
 from .calls.thread_pool import ThreadPool
@@ -500,6 +501,8 @@ def result_of(value: object, most: int | None = None) -> bytes | None:
         text = json_of(value)
     except (TypeError, ValueError) as error:
         advice = "; return plain data, such as a dict of the fields you need" if isinstance(error, TypeError) else ""
+        if is_unconfirmed_future(value):
+            advice = "; await the future, or wait for its result, because its work can still fail"
         raise Refuse(f"result_not_json: {error}{advice}") from error
     if most is not None and len(text) > most:
         raise Refuse(f"result_too_large: {len(text)} bytes, but the limit is {most}")

@@ -12,7 +12,7 @@
     leaves a task that may or may not use the branch              waits briefly; a later use raises an alarm
     never awaits a statement, or a coroutine holding the branch   not_awaited
     does the same in a thread to which it has handed the branch   not_awaited
-    never awaits any other coroutine                              raises an alarm
+    never awaits any other coroutine                              raises an alarm, or logs a warning
     drops an async generator that holds a block                   waits until the event loop has closed it
     never enters or never leaves a block                          not_entered
     runs two statements at once                                   concurrent_statements
@@ -292,6 +292,18 @@ def _report_unsaved_changes(call: RunningCall) -> None:
             call.alarm(what, is_loss=True, fails_rehearsal=False)
 
 
+def _report_outside_work(call: RunningCall, value: object) -> None:
+    """These are only alarms, because the work may be optional, and the branch's own work is complete."""
+    if call.unawaited is not None:
+        what = (
+            f"called {call.unawaited}() without await, so that call did not run. Await it, or "
+            "use a synchronous client in a plain function"
+        )
+        call.alarm(what, is_loss=True, fails_rehearsal=False)
+    if value is not None and is_unconfirmed_future(value):
+        call.alarm(RETURNED_FUTURE, is_loss=True, fails_rehearsal=False)
+
+
 def _raise_mistake(call: RunningCall, error: Exception) -> None:
     """Raises the recorded mistake, if any: it says more than the exception that followed from it."""
     if call.mistake is not None and call.mistake is not error:
@@ -299,15 +311,10 @@ def _raise_mistake(call: RunningCall, error: Exception) -> None:
 
 
 def _returned(planned: Call, call: RunningCall, value: object) -> Any:
-    if call.unawaited is not None:
-        what = (
-            f"called {call.unawaited}() without await, so that call did not run and will not be retried. Await it, or "
-            "use a synchronous client in a plain function. To discard a coroutine on purpose, call its close() method"
-        )
-        call.alarm(what, is_loss=True, fails_rehearsal=False)
     if isinstance(value, Started):
         call.writes = OutsideWrites.DECLARED  # the rest of the step is outside the branch by design
         call.failed_tasks.clear()
+        _report_outside_work(call, value)
         return value
     # An operation is refused for such a result, but the result of a compensation, confirm or cancel is ignored.
     if isinstance(value, Refuse):
@@ -315,12 +322,11 @@ def _returned(planned: Call, call: RunningCall, value: object) -> Any:
     elif type(value) in (map, filter):
         what = f"returned a {type(value).__name__} object, which runs nothing until it is iterated: use a for loop"
         call.alarm(what, is_loss=True, fails_rehearsal=False)
-    elif value is not None and is_unconfirmed_future(value):
-        call.alarm(RETURNED_FUTURE, is_loss=True, fails_rehearsal=False)
     elif planned.is_step:
         check_completion(call, value, declares_started=planned.declares_started)
     if planned.check_result is not None and value is not None:
         planned.check_result(value)
+    _report_outside_work(call, value)
     _report_unsaved_changes(call)
     report_early_failures(call)
     return value

@@ -5,6 +5,7 @@ The warning itself is not reliable enough: filters may hide it, and by default i
 """
 
 import asyncio
+import dis
 import gc
 import sys
 import threading
@@ -12,8 +13,10 @@ import warnings
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
-from functools import cache, partial, wraps
-from types import CoroutineType
+from functools import cache, lru_cache, partial, wraps
+from inspect import currentframe
+from itertools import pairwise
+from types import CodeType, CoroutineType
 from typing import Any, Final, TypeVar
 
 from .patching import Method, wrap_method
@@ -68,6 +71,25 @@ def _watch_collector() -> None:
 def is_collected() -> bool:
     """Whether the garbage collector is dropping the coroutine, which may then be old and belong to another request."""
     return hasattr(_in_thread, "start") and _in_thread.start is _latest.details
+
+
+def is_ignored_result() -> bool:
+    """Whether the coroutine is being dropped by a call that stands alone as a statement, such as `send(message)`.
+
+    That is certainly a mistake. Correct code drops coroutines in other ways, for example when a timeout interrupts
+    `rate_limited(send(message))` before `send` has started.
+    """
+    frame = currentframe()
+    while frame is not None and frame.f_globals.get("__package__") == __package__:
+        frame = frame.f_back
+    return frame is not None and frame.f_lasti in _ignored_results(frame.f_code)
+
+
+@lru_cache(maxsize=256)
+def _ignored_results(code: CodeType) -> frozenset[int]:
+    """The offsets of the instructions that discard the result of a call."""
+    pairs = pairwise(dis.get_instructions(code))
+    return frozenset(each.offset for last, each in pairs if each.opname == "POP_TOP" and last.opname.startswith("CALL"))
 
 
 def of_unknown_origin(coroutine: Coroutine[Any, Any, Any]) -> str:

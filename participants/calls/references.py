@@ -2,20 +2,30 @@
 
 After `debit(branch, 5)` without `await`, or `create_task(debit(branch, 5))`, the branch has seen no statement yet. The
 only evidence of the missing work is a coroutine with the branch among its variables. Tasks that do not hold the
-branch are ignored. A dropped coroutine that does not hold it, such as `producer.send(...)`, only causes an alarm.
+branch are ignored. A dropped coroutine that does not hold it, such as `producer.send(...)`, is only reported.
 """
 
 import asyncio
 import gc
+import logging
 import sys
 from collections.abc import Coroutine, Iterator, Sequence
 from contextvars import Context
-from functools import partial
+from functools import lru_cache, partial
 from types import CellType, FunctionType, ModuleType
 from typing import Any, Final
 
-from .dropped import is_collected, is_off_loop, of_unknown_origin, on_dropped_coroutine, on_returned_coroutine
+from .dropped import (
+    is_collected,
+    is_ignored_result,
+    is_off_loop,
+    of_unknown_origin,
+    on_dropped_coroutine,
+    on_returned_coroutine,
+)
 from .running import RunningCall, calls_by_branch, current_call
+
+_log = logging.getLogger(__name__)
 
 _DEPTH: Final = 2
 """How many objects may lie between a coroutine's variable and the branch, as in `self.repository.branch`."""
@@ -56,8 +66,8 @@ def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
     if call is not None and _concerns(call, coroutine):
         report = never_awaited
     else:
-        if call is not None and call.unawaited is None and not call.over and not is_collected():
-            call.unawaited = getattr(coroutine, "__qualname__", "a coroutine")
+        if call is not None and not call.over and not is_collected():
+            _note_other_coroutine(call, getattr(coroutine, "__qualname__", "a coroutine"))
         if not is_off_loop():
             return False
         call = next((each for each in calls_by_branch.copy().values() if _concerns(each, coroutine)), None)
@@ -69,6 +79,23 @@ def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
         return False
     report(call, coroutine)
     return True
+
+
+def _note_other_coroutine(call: RunningCall, name: str) -> None:
+    if is_ignored_result():
+        call.unawaited = call.unawaited or name
+    else:
+        _warn_of_dropped(call.name, name)
+
+
+@lru_cache(maxsize=256)  # once for each pair
+def _warn_of_dropped(function: str, coroutine: str) -> None:
+    _log.warning(
+        "a call of %s() was never awaited while %s was running, so that call did not run. Unless it was cancelled or "
+        "is not needed, add the missing await",
+        coroutine,
+        function,
+    )
 
 
 def _concerns(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> bool:

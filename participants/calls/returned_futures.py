@@ -1,6 +1,6 @@
 """Recognizes a future that a function returns instead of waiting for it, as in `return await producer.send(...)`.
 
-Such a future only causes an alarm. Outlast does not wait for it, because it may be background work that never ends.
+Outlast does not wait for such a future, because it may be background work that never ends.
 """
 
 import asyncio
@@ -8,7 +8,7 @@ import concurrent.futures
 from typing import Final
 
 RETURNED_FUTURE: Final = (
-    "returned a future without waiting for it. If its work fails, Outlast will neither notice nor retry it. "
+    "returned a future without waiting for it, so Outlast cannot tell whether that work succeeds. "
     "Await the future, or wait for its result, before you return"
 )
 

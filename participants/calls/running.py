@@ -98,7 +98,7 @@ class RunningCall:
         self.unstarted: dict[object, Coroutine[Any, Any, Any]] = {}
         """Statements that were created and have not begun to run."""
         self.unawaited: str | None = None
-        """The name of the first coroutine that was dropped without being awaited, and did not hold the branch."""
+        """The name of the first async call that certainly lacked an `await`, but did not involve the branch."""
         self.elsewhere: dict[object, Coroutine[Any, Any, Any]] = {}
         """Coroutines that must not be left unfinished, and that other threads or unrelated tasks have created."""
         self.blocks: dict[Any, str] = {}

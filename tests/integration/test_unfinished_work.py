@@ -947,7 +947,14 @@ async def test_a_missing_await_outside_the_branch_raises_an_alarm(postgres_bench
 
 @pytest.mark.filterwarnings("ignore:coroutine 'send_to_broker' was never awaited")
 async def test_a_closed_or_cancelled_coroutine_raises_no_alarm(postgres_bench):
+    async def rate_limited(coroutine):
+        async with asyncio.Semaphore(0):
+            await coroutine
+
     async def work(branch):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                await rate_limited(send_to_broker())
         send_to_broker().close()
         asyncio.create_task(asyncio.wait_for(send_to_broker(), 60)).cancel()
         await branch.execute(PAY)
@@ -958,10 +965,22 @@ async def test_a_closed_or_cancelled_coroutine_raises_no_alarm(postgres_bench):
     assert alarms == []
 
 
-async def test_a_handler_that_returns_an_unfinished_future_raises_an_alarm(postgres_bench):
+async def test_an_unfinished_future_fails_a_handler_and_is_reported_in_a_compensation(postgres_bench):
     async def work(branch):
         return await send_to_broker()
 
+    assert "await the future" in await run_as(postgres_bench, "event handler", work)
     with running.recorded_alarms() as alarms:
-        await run_as(postgres_bench, "event handler", work)
+        assert await run_as(postgres_bench, "compensation", work) is None
     assert ["returned a future without waiting" in each for each in alarms] == [True]
+
+
+async def test_a_coroutine_that_is_assigned_but_never_awaited_causes_a_warning(postgres_bench, caplog):
+    async def notify(): ...
+
+    async def work(branch):
+        _receipt = notify()
+
+    with pytest.warns(RuntimeWarning, match="never awaited"):
+        assert await run_as(postgres_bench, "event handler", work) is None
+    assert "notify() was never awaited while work was running" in caplog.text
