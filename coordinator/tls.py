@@ -174,9 +174,8 @@ def _check_chain_dates(chain: Sequence[x509.Certificate], path: Path, what: str,
 
 def _warn_of_missing_intermediate(chain: Sequence[x509.Certificate], trusted: Path, path: Path, what: str) -> None:
     """The nodes accept a certificate without its intermediate CA if they trust that CA, but other clients may not."""
-    if any(_has_issued(each, chain[:1]) for each in chain):
-        return
-    issuers = [each for each in read_certificates(trusted, what) if _has_issued(each, chain[:1])]
+    without_issuer = [link for link in chain if not any(_has_issued(each, [link]) for each in chain)]
+    issuers = [each for each in read_certificates(trusted, what) if _has_issued(each, without_issuer)]
     if issuers and all(each.issuer != each.subject for each in issuers):
         _log.warning(
             "%s: %s does not include the intermediate CA %r, so clients that trust only the root CA will reject this "

@@ -9,7 +9,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, IntegrityError, connections, transaction
@@ -28,6 +28,11 @@ from .query_caches import CacheScope, full_invalidations, is_cache_hook
 from .tenants import UsedTenants, as_tenants, current_tenants, select_tenants, tenant_of
 
 _log = logging.getLogger(__name__)
+
+_CLOSED: Final = (
+    "failed_transaction: the function closed Django's connection, which rolls back its transaction; do not call "
+    "connection.close(), connections.close_all() or close_old_connections() in an operation"
+)
 
 
 class _Hook(NamedTuple):
@@ -99,11 +104,8 @@ class Loan:
         assert self._driver is not None, "begin comes first"
         assert self._caches is not None, "begin comes first"
         wrapper, pending = self._driver.wrapper, self._driver.pending
-        if wrapper.closed_in_transaction and wrapper.rollback_exc is None:
-            raise Refuse(
-                "failed_transaction: the function closed Django's connection, which rolls back its transaction; do not"
-                " call connection.close(), connections.close_all() or close_old_connections() in an operation"
-            )
+        if wrapper.closed_in_transaction:
+            raise Refuse(_CLOSED)
         if wrapper.needs_rollback:
             # Django would roll back silently, and the coordinator would believe that the work is done.
             cause = wrapper.rollback_exc and self.native(wrapper.rollback_exc)
@@ -154,7 +156,8 @@ class Loan:
             # Django's MySQL backend raises some integrity errors without a cause.
             cause = cause.__cause__ or (cause.__context__ if isinstance(cause, IntegrityError) else None)
         if not isinstance(cause, self._driver.native_error):
-            return error
+            is_closed = self._driver.wrapper.closed_in_transaction
+            return Refuse(_CLOSED) if is_closed and isinstance(error, transaction.TransactionManagementError) else error
         return cause.with_traceback(error.__traceback__)
 
     def _on_commit(self, func: Callable[[], object], robust: bool = False) -> None:  # as Django's

@@ -343,6 +343,9 @@ async def test_a_transaction_that_django_would_roll_back_is_refused(box):
             transaction.set_rollback(True, box.alias)
         elif how == "closes":
             connections[box.alias].close()
+        elif how == "closes and continues":
+            connections[box.alias].close()
+            box.tickets.count()
         elif how == "commits":
             transaction.commit(box.alias)
         elif how == "durable":
@@ -351,7 +354,7 @@ async def test_a_transaction_that_django_would_roll_back_is_refused(box):
 
     reasons = {
         **dict.fromkeys(("swallows", "raises"), "constraint"),
-        **dict.fromkeys(("set_rollback", "closes"), "failed_transaction"),
+        **dict.fromkeys(("set_rollback", "closes", "closes and continues"), "failed_transaction"),
         **dict.fromkeys(("commits", "durable"), "operation_failed"),
     }
     assert {how: (await box.step(book, how=how)).reason.partition(":")[0] for how in reasons} == reasons

@@ -57,6 +57,7 @@ class Issued:
 
 ROOT = Issued("root", days=3000)
 TEAM, SIBLING, EXPIRED = Issued("team", ROOT, days=50), Issued("sibling", ROOT), Issued("expired", ROOT, days=-1)
+SQUAD = Issued("squad", TEAM)
 
 
 def install(folder, chain, trusted=(ROOT,), nodes=("n1", "n2", "n3")):
@@ -129,6 +130,7 @@ def test_a_root_does_not_hide_the_expiry_of_an_intermediate(tmp_path):
     ("chain", "trusted", "warns"),
     [
         ([Issued("n1", TEAM)], TEAM, True),
+        ([Issued("n1", SQUAD), SQUAD], TEAM, True),
         ([Issued("n1", TEAM), TEAM], TEAM, False),
         ([Issued("n1", ROOT)], ROOT, False),
     ],
