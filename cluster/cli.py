@@ -55,7 +55,6 @@ _GUESSES: Final = {
     "check": ("doctor", "participant check"),
     "health": ("doctor",),
     "stop": ("down",),
-    "restart": ("kill", "start"),
     "list": ("tx list", "participants list"),
     "show": ("tx show",),
     "submit": ("tx submit",),

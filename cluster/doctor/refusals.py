@@ -46,7 +46,7 @@ def _finding(participant: str, reason: str, decided_at: Mapping[str, float]) -> 
         why, remedy = f"does not support its step: {reason.partition(': ')[2]}", SAGA_REMEDIES[code]
     else:
         outcome = f"{count} transactions were aborted" if count > 1 else "a transaction was aborted"
-        why, remedy = "could not take part in a two-phase commit", TWO_PHASE_REMEDIES[code]
+        why, remedy = "could not participate in a two-phase commit", TWO_PHASE_REMEDIES[code]
     newest = max(decided_at, key=lambda gid: decided_at[gid])
     return Finding(
         severity=Severity.WARNING,

@@ -78,7 +78,7 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
         by_hand += f"; afterwards, start {participant} again"
     if [row["branch"] for row in txn["branches"]] == [branch, DELIVERED]:
         give_up = (
-            f"save any data that you need (outlast tx show {gid} --json), and then "
+            "save the data of each stuck event with `outlast tx show GID --json`, and then "
             "give up the subscriber's stuck events on this topic: "
             f"outlast tx give-up --participant {participant} --topic {branch}"
         )
