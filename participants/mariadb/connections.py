@@ -48,7 +48,7 @@ class Connections:
         self._sessions: weakref.WeakSet[Session] = weakref.WeakSet()
         self._server: str | None = None
         self.generation = 0
-        """Increases whenever a new connection shows that the server has been restarted or replaced."""
+        """Increases when a new connection has a different value of `flavor.SERVER`, as after a restart or failover."""
         attempts = Attempts(self._connect)
         self.connect = attempts.connect
         """Opens a connection outside the pools. Raises `Unavailable`."""

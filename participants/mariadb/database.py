@@ -109,6 +109,7 @@ class MariaDbDatabase(PreparedDatabase):
             self.identity = await identity_of(session, self._address.database)
             self._inherited.update(await self._list(session))
             await self._replicas.look(session)
+            self.shows_what_may_be_lost = self._replicas.are_waited_for
             if not self._replicas.are_waited_for:  # otherwise the write in `is_decided` might wait for a replica
                 await self._restarts.is_decided(session)
         self._fitness.checked()

@@ -44,6 +44,9 @@ LOOK_EVERY_S: Final = 1.0
 STATUS_EVERY_S: Final = 30.0
 """The status is read less often than the settings, because that lists all of the server's connections."""
 
+_FAILURES_TO_REPORT: Final = 30
+"""How many checks must fail in a row to be logged. Failing requests already report a short outage."""
+
 _PATIENCE_S: Final = 60.0
 """How long the extra transaction waits before its connection is considered lost."""
 
@@ -63,6 +66,8 @@ class Replicas:
     def __init__(self, connections: Connections, within_s: float) -> None:
         self._connections, self._within_s = connections, within_s
         self._rounds: Batcher[None, None] = Batcher(self._commit, at_most=_WAITERS)
+        self._looks: Batcher[None, None] = Batcher(self._look_again, at_most=_WAITERS)
+        self._is_closed = False
         self.are_waited_for = False
         self._were_ever_waited_for = self._has_binary_log = False
         self._status, self._status_due_s = ReplicationStatus(), 0.0
@@ -81,28 +86,33 @@ class Replicas:
 
     async def close(self) -> None:
         """Stops waiting for replicas."""
+        self._is_closed = True
         if self._watcher is not None:
             self._watcher.cancel()
             await asyncio.wait([self._watcher])
-        self.are_waited_for = False
         if self._probe is not None:
             self._probe.cancel()
         if self._committing is not None:
             self._committing.close()
 
     async def _watch(self) -> None:
+        failures = 0
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             # A server without a binary log has no replicas, and must be restarted to get one.
             if not self._has_binary_log and self._generation == self._connections.generation:
                 continue
             try:
-                async with self._connections.borrow("cannot check the replication settings", Rank.LISTING) as session:
-                    await self.look(session)
-            except Unavailable as error:  # the work that an outage affects reports it
-                _log.debug("%s", error)
-            except Exception:  # noqa: BLE001  # one failure must not end the protection
-                _log.exception("the check of the replication settings has failed, and will be repeated")
+                await self._looks.add(None)  # in another task, because the driver can swallow a cancellation
+                failures = 0
+            except Exception as error:  # noqa: BLE001  # a failure must not end the protection
+                failures += 1
+                if failures == _FAILURES_TO_REPORT:
+                    _log.warning("%s", error, exc_info=not isinstance(error, Unavailable))
+
+    async def _look_again(self, _waiting: Sequence[None]) -> None:
+        async with self._connections.borrow("cannot check the replication settings", Rank.LISTING) as session:
+            await self.look(session)
 
     async def look(self, session: Session) -> None:
         """Finds out whether commits wait for replicas, and logs any new risk. Raises the driver's errors."""
@@ -129,7 +139,7 @@ class Replicas:
 
     def suspect(self) -> None:
         """Makes `require` fail until a replica has answered, because a statement has timed out."""
-        if self.are_waited_for and self._probe is None:
+        if self.are_waited_for and self._probe is None and not self._is_closed:
             self._probe = asyncio.create_task(self._find_out())
 
     async def _find_out(self) -> None:
@@ -149,7 +159,11 @@ class Replicas:
 
         generation: the value of `Connections.generation` before the changes were made or read.
         """
+        if self._generation != self._connections.generation:
+            await self._looks.add(None)  # the new server may have other settings
         if self.are_waited_for:
+            if self._is_closed:
+                raise Unavailable("the participant is shutting down")
             try:
                 async with asyncio.timeout(self._within_s):
                     await self._rounds.add(None)

@@ -132,8 +132,7 @@ class PreparedDatabase(ABC):
     def durability_barrier(self) -> Barrier:
         """Returns a function that waits until everything that was read or written since this call is durable.
 
-        It is for databases whose other methods do not wait for that. Obtain it before the work, so that it can notice
-        a failover in between.
+        Call this method before the work, so that the barrier can detect a failover.
         """
         return _already_durable
 
@@ -277,7 +276,8 @@ class PreparedDatabase(ABC):
         find = f"SELECT cluster, epoch, floor FROM {self._horizons}"  # noqa: S608  # no user input
         async with self.connections.borrow("cannot read the horizons", Rank.COMMIT) as connection:
             rows = await connection.rows(find)
-        return {str(name): Horizon(epoch=int(epoch), floor=int(floor)) for name, epoch, floor in rows}
+        # The row without a name belongs to `mariadb.restarts`, and must not be saved back as a horizon.
+        return {str(name): Horizon(epoch=int(epoch), floor=int(floor)) for name, epoch, floor in rows if name}
 
     async def highest(self) -> Mapping[str, int]:
         """Returns the highest gid number of each cluster, among rows and prepared branches."""

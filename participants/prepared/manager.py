@@ -247,7 +247,10 @@ class PreparedManager:
 
     async def sagas_left(self, since: Gid, before: Gid, at_most: int) -> Sequence[Gid]:
         """Returns the lowest sagas in the range with a step neither compensated nor refused. Raises `Unavailable`."""
-        return await self._steps.left(since, before, at_most)
+        until_durable = self.database.durability_barrier()
+        left = await self._steps.left(since, before, at_most)
+        await until_durable()
+        return left
 
     async def close(self) -> None:
         """Saves the horizons, and closes the connections."""
@@ -292,7 +295,9 @@ class PreparedManager:
             # A confirm or cancel has failed. The reservation is unchanged, and the message will be retried.
             return Pending(gid=message.gid, branch=message.branch, reason=error.reason)
         except BaseException:
-            if type(message) not in _OF_STEPS:
+            if type(message) in _OF_STEPS:
+                self._steps.doubt(envelope.id)
+            else:
                 self._memory.doubt(gid, envelope.id)
             raise
 
@@ -460,11 +465,13 @@ class PreparedManager:
                 raise Locked(str(self._locked_out))
             risen = {name: it for name, it in self._horizons.items() if self._saved.get(name) != it}
             if risen:
+                until_durable = self.database.durability_barrier()
                 try:
                     await self.database.save(risen)
                 except Locked as error:
                     self._locked_out = error
                     raise
+                await until_durable()  # a save that changes no row does not wait for a replica
                 self._saved.update(risen)
 
     async def _go_round(self) -> None:

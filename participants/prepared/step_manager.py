@@ -76,6 +76,10 @@ class Steps:
 
     # --------------------------------------------------------------------------------------------- one message
 
+    def doubt(self, key: BranchId) -> None:
+        """Forgets the cached record of a step, because a failover may have lost the stored one."""
+        self._done_here.pop(key, None)
+
     async def answer(self, envelope: Envelope, gid: Gid, horizon: Horizon, expires_s: float) -> Answer:
         """Does the work that the message asks for, and returns the answer. Raises `Unavailable` and `Expired`."""
         message, stamp = envelope

@@ -50,7 +50,10 @@ async def bench(each_server, each_database):
 
 
 class TestMariaDb(PreparedContract):
-    pass
+    @pytest.fixture(autouse=True)
+    def no_periodic_queries(self, monkeypatch):
+        """Some of these tests count queries."""
+        monkeypatch.setattr("outlast.participants.mariadb.replicas.LOOK_EVERY_S", 3600)
 
 
 # ------------------------------------------------------------------------------------------- how it votes

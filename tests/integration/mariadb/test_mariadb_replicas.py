@@ -8,8 +8,8 @@ import pytest
 from outlast.cluster.doctor.findings import Report
 from outlast.cluster.doctor.mariadb import judge, look
 from outlast.cluster.local.ports import free_ports
-from outlast.coordinator.protocol.messages import Acked, Done, Pending, Prepared, Refused
-from outlast.participants.manager import Unavailable
+from outlast.coordinator.protocol.messages import Abort, Acked, Done, Pending, Prepared, Refused, Stamp
+from outlast.participants.manager import Envelope, Unavailable
 from outlast.participants.mariadb import MariaDbSettings
 from outlast.participants.mariadb.flavor import flavor_of
 from outlast.participants.mariadb.names import read_name, xid_in
@@ -453,3 +453,24 @@ async def test_a_promoted_replica_cannot_confirm_work_on_the_old_primary(kind):
         assert isinstance(await step_result(do, bench, bench.gid()), Done)
         with pytest.raises(Unavailable, match="restarted or replaced"):
             await until_durable()
+
+
+async def test_an_epoch_that_a_failover_has_lost_is_saved_again():
+    async with pair_with_bench("mariadb") as (pair, bench):
+
+        async def stored_epoch():
+            (horizon,) = (await insist(bench.manager.database.horizons)).values()
+            return horizon.epoch
+
+        await insist(bench.commit, await prepared(bench))
+        await pair.source.single("SET sql_log_bin = 0; UPDATE test.outlast_horizons SET epoch = 7")
+        bench.socket = address = pair.source.folder / "address"
+        address.symlink_to(pair.source.socket)
+        await bench.restart()
+        await pair.source.kill()
+        await pair.promote()
+        address.unlink()
+        address.symlink_to(pair.replica.socket)
+        assert await stored_epoch() == 1
+        await insist(bench.manager.handle, [Envelope(Abort(gid=bench.gid(), branch="b"), Stamp(epoch=7))])
+        assert await stored_epoch() == 7
