@@ -415,10 +415,12 @@ class Delivery:
     ) -> None:
         """Retry a pending message later: the work is still running, or failed for a reason that may be temporary."""
         if answer.reason is not None:
-            queued.trouble = answer.reason
+            queued.trouble = queued.reported = answer.reason
             self._tried_in_vain(channel, queue, queued)
             return
-        if cause_of(queued.trouble) is None or channel.trouble is None:
+        if channel.for_steps and queued.reported is not None:
+            queued.trouble = queued.reported  # a step that fails slowly spends most of its time in the next attempt
+        elif cause_of(queued.trouble) is None or channel.trouble is None:
             queued.trouble = "the participant was still working on it"
         is_straggler = channel.for_steps or isinstance(queued.message, Prepare)
         rest_s = self._timing.backoff_min_s

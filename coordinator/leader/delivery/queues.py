@@ -103,6 +103,7 @@ class QueuedMessage(Struct, eq=False, kw_only=True):
         that included it timed out.
     failures: the failed attempts. Unlike `tries`, this includes connection errors and excludes work in progress.
     backoffs: the backoffs so far. Polls do not count, or a slow step would wait a minute after its first failure.
+    reported: the reason that the participant gave for the last failed attempt.
     """
 
     message: Request
@@ -118,6 +119,7 @@ class QueuedMessage(Struct, eq=False, kw_only=True):
     failures: int = 0
     backoffs: int = 0
     trouble: str | None = None
+    reported: str | None = None
 
     def is_stuck(self, now_s: float, after_s: float, *, is_down: bool) -> bool:
         """Whether the step has been failing for `after_s` and needs an operator.

@@ -760,3 +760,12 @@ async def test_a_completion_with_a_long_whole_decimal_stores_valid_json(shop: Sh
         path = f"/v1/transactions/{gid}/branches/a/complete"
         assert (await shop.led.running.call("POST", path, raw=b'{"result":%s}' % number)).status == 200
     assert result_of(shop.txn(gid).branches[0]) == b"12345678901234567.0"
+
+
+async def test_the_last_error_of_a_step_stays_visible_during_its_next_attempt(shop: Shop) -> None:
+    failures = [{"code": "pending", "reason": "too_slow"}]
+    shop.rules["do r"] = lambda _: http(503, failures.pop() if failures else {"code": "pending"})
+    gid = await shop.begin(*CHAIN)
+    await eventually(lambda: shop.heard.count("do r") > 2)
+    (waiting,) = shop.led.driver.waiting_for(shop.txn(gid))
+    assert waiting.trouble == "too_slow"
