@@ -69,6 +69,8 @@ class SqlAlchemy:
                 if adapted.isolation_level != "autocommit" and options.get("isolation") is None:
                     options["isolation"] = adapted.isolation_level
                 adopts = await _take_open_transaction(adapted, options.get("isolation"))
+                if adapted.readonly and not adopts:
+                    _warn_of_read_only_engine()
                 await bind.execution_options(isolation_level="AUTOCOMMIT")  # the driver begins and ends the transaction
             source = self._source_of(adapted.driver_connection, **options)
             if adopts:
@@ -190,4 +192,12 @@ def _warn_of_separate_transaction() -> None:
         "a listener of the engine's pool has run SQL at a different isolation level than the branch uses. That SQL "
         "was committed separately, so any SET LOCAL in it does not apply to the branch. Pass isolation_level to "
         "create_async_engine() instead of passing isolation to enlist(). This warning is logged only once"
+    )
+
+
+@cache
+def _warn_of_read_only_engine() -> None:
+    _log.warning(
+        "an enlisted engine has the option postgresql_readonly, but a branch cannot be read-only, so any writes in it "
+        "will be committed. Run read-only work without enlist(). This warning is logged only once"
     )

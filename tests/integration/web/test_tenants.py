@@ -260,3 +260,13 @@ async def test_a_schema_map_that_outlives_a_commit_is_reported_in_an_operation(b
 
     assert await run_as(bench, ROLES[0], write) is None
     assert ("does not reset the map" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("read_only", [True, False])
+async def test_a_read_only_engine_is_reported(bank, client, engine, caplog, read_only):
+    application._warn_of_read_only_engine.cache_clear()
+    engine = engine.execution_options(postgresql_readonly=read_only)
+    async with client.transaction(wait="ended") as tx, tx.enlist("bank", engine) as session:
+        await session.execute(text(PAY))
+    assert await bank.balance("ann") == 99
+    assert ("a branch cannot be read-only" in caplog.text) == read_only
