@@ -25,6 +25,8 @@ _WORK: Final[Mapping[type[Request], str]] = {
 _NOT_LOGGED: Final = (LOCKED, OPERATION_FAILED)
 """Lock contention is routine, and an unhandled exception has already been logged with its traceback."""
 
+_TOO_SLOW: Final = " (it exceeded a time limit, such as work_within_s, or raised TimeoutError)"
+
 
 class RetryLog:
     """Logs each failing piece of work once per interval, up to a limit for the whole participant."""
@@ -47,4 +49,5 @@ class RetryLog:
         self._logged.add(failed)
         is_last = len(self._logged) == _LINES_PER_INTERVAL
         note = f" (further failures are not logged for up to {_INTERVAL_S:g} s)" if is_last else ""
-        _log.warning("%s %r of %s failed and will be retried: %r%s", *failed, answer.reason, note)
+        meaning = _TOO_SLOW if answer.reason == "too_slow" else ""
+        _log.warning("%s %r of %s failed and will be retried: %r%s%s", *failed, answer.reason, meaning, note)

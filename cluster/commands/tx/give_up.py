@@ -127,6 +127,7 @@ def _described(txn: dict[str, Any]) -> str:
 async def _give_up_all(events: Mapping[str, dict[str, Any]], arguments: argparse.Namespace, caller: Caller) -> int:
     """Resolve each event's handler step as done, and acknowledge the resolution."""
     unchanged: set[str] = set()
+    given_up: list[str] = []
 
     async def give_up_one(gid: str) -> str:
         body = {"branch": events[gid]["branches"][0]["branch"], "outcome": "commit", "note": arguments.note}
@@ -140,6 +141,7 @@ async def _give_up_all(events: Mapping[str, dict[str, Any]], arguments: argparse
             return "split" if now["decision"] == "abort" else "handled"
         transaction(answer)
         transaction(await caller.anywhere("POST", path_to(gid, "/acknowledge"), within_s=EACH_WITHIN_S))
+        given_up.append(_described(events[gid]))
         return "given_up"
 
     status = await apply_to_all(
@@ -150,6 +152,8 @@ async def _give_up_all(events: Mapping[str, dict[str, Any]], arguments: argparse
         as_json=arguments.json,
         count_of=lambda gid: len(event_keys_of(events[gid])),
     )
+    if given_up and not arguments.json:
+        print(f"given up: {some(given_up, separator='; ')}", file=sys.stderr)
     if events and status == OK and not arguments.json:
         print(_MORE_MAY_WAIT, file=sys.stderr)
     if events.keys() - unchanged:  # a request that was not answered may have taken effect too

@@ -205,6 +205,7 @@ def test_a_failing_handler_shows_in_the_participant_list_until_its_event_is_give
     assert "outlast tx give-up --participant desk --topic placed;" in " ".join(capsys.readouterr().out.split())
     assert main(["tx", "give-up", "--participant", "desk", "--topic", "placed", "--yes"]) == 0
     warnings = capsys.readouterr().err
+    assert "given up: placed 7 for desk" in warnings
     assert "more matching events may be queued behind these" in warnings
     assert "take a new backup" in warnings
     wait_until(lambda: "no known problems" in listed(), "nothing is failing")

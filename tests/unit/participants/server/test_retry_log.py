@@ -43,3 +43,8 @@ def test_at_most_twenty_failures_are_logged_per_minute(caplog):
             log.report(Commit(gid=gid, branch="b"), Pending(gid=gid, branch="b", reason="closed"), now_s)
         assert len(caplog.messages) == lines
         assert "further failures are not logged" in caplog.messages[-1]
+
+
+async def test_a_timeout_is_logged_with_the_name_of_the_limit(caplog):
+    await told(say(new_intake(Failing("too_slow")), Do, 7))
+    assert "work_within_s" in caplog.text
