@@ -8,7 +8,7 @@ import pytest
 from outlast.cluster.doctor.findings import Report
 from outlast.cluster.doctor.mariadb import judge, look
 from outlast.cluster.local.ports import free_ports
-from outlast.coordinator.protocol.messages import Abort, Acked, Done, Pending, Prepared, Refused, Stamp
+from outlast.coordinator.protocol.messages import Abort, Acked, Done, Gid, Pending, Prepared, Refused, Stamp
 from outlast.participants.manager import Envelope, Unavailable
 from outlast.participants.mariadb import MariaDbSettings
 from outlast.participants.mariadb.flavor import flavor_of
@@ -16,7 +16,7 @@ from outlast.participants.mariadb.names import read_name, xid_in
 from tests.support.mariadb import KINDS, new_server
 from tests.support.mariadb_bench import ACCOUNTS, MariaDbBench, documented_user, insist
 from tests.support.prepared_contract import acked
-from tests.support.step_contract import do, undo
+from tests.support.step_contract import another, do, undo
 from tests.support.world import eventually
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
@@ -474,3 +474,66 @@ async def test_an_epoch_that_a_failover_has_lost_is_saved_again():
         assert await stored_epoch() == 1
         await insist(bench.manager.handle, [Envelope(Abort(gid=bench.gid(), branch="b"), Stamp(epoch=7))])
         assert await stored_epoch() == 7
+
+
+async def test_no_lookup_is_answered_while_the_replica_is_stalled():
+    async with pair_with_bench("mariadb", **IMPATIENT) as (pair, bench):
+        first, last = bench.gid(), bench.gid()
+        pair.replica.pause()
+        answers = await asyncio.gather(
+            bench.manager.known([first]),
+            bench.manager.known_steps([first]),
+            bench.manager.sagas_left(Gid.parse(first), Gid.parse(last), 10),
+            return_exceptions=True,
+        )
+        pair.replica.resume()
+        assert [type(answer) for answer in answers] == [Unavailable] * 3
+
+
+async def test_a_barrier_fails_after_shutdown():
+    async with pair_with_bench("mariadb") as (_, bench):
+        until_durable = bench.manager.database.durability_barrier()
+        await bench.stop()
+        with pytest.raises(Unavailable, match="shutting down"):
+            await until_durable()
+
+
+async def test_the_settings_of_a_new_primary_apply_to_the_first_answer(monkeypatch):
+    monkeypatch.setattr("outlast.participants.mariadb.replicas.LOOK_EVERY_S", 3600)
+    async with pair_with_bench("mariadb", **IMPATIENT) as (pair, bench):
+        await pair.source.single(f"SET GLOBAL {pair.variables}_enabled = OFF")
+        bench.socket = address = pair.source.folder / "address"
+        address.symlink_to(pair.source.socket)
+        await bench.restart()
+        await pair.source.kill()
+        await pair.promote()
+        await pair.replica.single(f"SET GLOBAL {pair.variables}_timeout = 600000, {pair.variables}_enabled = ON")
+        address.unlink()
+        address.symlink_to(pair.replica.socket)
+
+        async def blames_the_missing_replica():
+            with pytest.raises(Unavailable) as raised:
+                await bench.manager.known([bench.gid()])
+            return "no replica" in str(raised.value)
+
+        await eventually(blames_the_missing_replica, "the participant waits for a replica of the new primary")
+
+
+async def test_a_compensation_ignores_an_attempt_that_a_failover_has_lost(monkeypatch):
+    async with pair_with_bench("mariadb") as (_, bench):
+        gid = bench.gid()
+
+        async def lose_the_step():
+            await bench.sql("DELETE FROM outlast_step", "UPDATE account SET balance = 100")
+            raise Unavailable("the primary was replaced")
+
+        assert isinstance(await step_result(do, bench, bench.gid()), Done)  # saves the epoch, behind its own barrier
+        with monkeypatch.context() as patch:
+            patch.setattr(bench.manager.database, "durability_barrier", lambda: lose_the_step)
+            with pytest.raises(Unavailable, match="replaced"):
+                await do(bench, gid)
+        async with another(bench) as other:
+            # The different amount shows which of the two attempts is compensated.
+            assert isinstance(await do(bench, gid, on=other, op="pay", account="ann", amount=3), Done)
+        assert isinstance(await step_result(undo, bench, gid), Acked)
+        assert await bench.balance("ann") == 100
