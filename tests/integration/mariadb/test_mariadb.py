@@ -153,7 +153,8 @@ async def test_the_server_is_killed_between_prepare_and_decision(bench):
     await bench.prepare(kept)
     await bench.prepare(dropped, op="pay", account="bob", amount=1)
     await bench.server_restarts()
-    assert await bench.commit(kept) == acked(kept)
+    # A background check that failed during the outage briefly delays new connections.
+    assert await insist(bench.commit, kept) == acked(kept)
     assert await bench.abort(dropped) == acked(dropped)
     assert (await bench.balance("ann"), await bench.balance("bob")) == (90, 100)
     # Its other connections are gone as well, and nobody notices.
@@ -242,7 +243,7 @@ async def test_a_decision_that_the_server_acknowledges_but_does_not_apply_is_not
     assert await bench.balance("ann") == 100
     connection.raw.close()
     await bench.server_restarts()
-    assert await decide(gid) == acked(gid)
+    assert await insist(decide, gid) == acked(gid)
     assert await bench.balance("ann") == (90 if decision == "commit" else 100)
     await emptied(bench)
 
