@@ -18,7 +18,7 @@ class _RollBack(Exception):
 
 
 class SyncEnlisted(ABC):
-    """A branch on an application's connection. All methods are called in the thread that works on the branch.
+    """A branch on an application's connection. All methods but `cancel_prepare` run in the branch's own thread.
 
     schema: the schema that holds the participant's tables.
     isolation: the transaction's isolation level. None means the connection's own.
@@ -50,6 +50,9 @@ class SyncEnlisted(ABC):
         """Inserts the marker, prepares, and releases the connection. Raises the library's errors."""
         self._prepare()
         self._blocks.close()
+
+    def cancel_prepare(self) -> None:  # noqa: B027  # not every database can
+        """Makes an overdue `prepare` return or raise. Is called from another thread, until `prepare` has ended."""
 
     def roll_back(self) -> None:
         """Rolls back unless the branch is prepared, and releases the connection."""

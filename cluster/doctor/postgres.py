@@ -264,7 +264,7 @@ def _note_hidden_sessions(facts: PostgresFacts, report: Report) -> None:
     shown = facts.settings
     if not facts.sessions_hidden or not shown["synchronous_standby_names"] or shown["transaction_read_only"] == "on":
         return
-    what = "the check for commits that wait for a standby could not run, because other users' sessions are hidden"
+    what = "the doctor cannot see whether other users' commits are waiting for a standby"
     todo = "GRANT pg_read_all_stats to the doctor's database user"
     if facts.standbys:
         report.findings.append(finding(facts.where, Severity.INFO, "sessions_hidden", what, todo))

@@ -11,6 +11,7 @@ payload_contents   notices a payload that is changed and reused for another step
 interface          `Interface`, which declares operations for typed calls
 transaction        application-managed transactions, in which the application runs its own SQL
 sync_transaction   application-managed transactions for `SyncClient`
+prepare_watchdog   cancels a synchronous branch that is still preparing at the deadline
 unentered          detects a call of `enlist` without `with`
 adapters           selects the adapter for a database pool or connection
 calls              retries a request across nodes until it is answered

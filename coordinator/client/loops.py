@@ -32,6 +32,11 @@ def real_monotonic_s() -> float:
     return time.monotonic() if sys.platform == "win32" else time.clock_gettime(time.CLOCK_MONOTONIC)
 
 
+def start_native_thread(function: Callable[[], None]) -> None:
+    """Run `function` in a real thread, even under gevent. The thread does not delay the program's exit."""
+    _real(_thread, "start_new_thread")(function, ())
+
+
 class _LoopWithoutThreads(asyncio.SelectorEventLoop):
     """An event loop that resolves host names without the default thread pool.
 
@@ -59,7 +64,7 @@ class _LoopWithoutThreads(asyncio.SelectorEventLoop):
             with suppress(RuntimeError):  # the loop was closed meanwhile
                 self.call_soon_threadsafe(tell, *told)
 
-        _real(_thread, "start_new_thread")(look, ())
+        start_native_thread(look)
         return await found
 
 
@@ -168,7 +173,7 @@ class _BesideGreenlets(LoopBeside):
 
     def _begin_thread(self) -> None:
         self._thread_id = 0
-        _real(_thread, "start_new_thread")(self._run, ())
+        start_native_thread(self._run)
 
     def _run(self) -> None:
         self._thread_id = threading.get_native_id()

@@ -8,6 +8,7 @@ An `ApplicationTransaction` in the client's event loop talks to the cluster, so 
 described in `transaction.py`. The database work runs in the caller's thread, and the branches are already prepared when
 the event loop learns that the block has exited. A thread cannot be cancelled, so the databases end a branch that
 stalls beyond the deadline. A thread that keeps running short statements may notice the deadline only when it prepares.
+The databases' timeouts do not cover the whole prepare, so `PrepareWatchdog` cancels an overdue one.
 """
 
 import asyncio
@@ -20,6 +21,7 @@ from typing import Any, Self
 
 from .adapters import sync_work_on
 from .coroutines import run_now
+from .prepare_watchdog import PrepareWatchdog
 from .results import TransactionResult
 from .transaction import ApplicationTransaction
 from .unentered import UnenteredBlocks
@@ -51,9 +53,12 @@ class _Branches:
 class SyncTransaction:
     """The transaction in a `SyncClient.transaction` block. `gid` is its id. Use it only in the block's thread."""
 
-    def __init__(self, wait_for: Wait, transaction: ApplicationTransaction) -> None:
+    def __init__(
+        self, wait_for: Wait, transaction: ApplicationTransaction, watchdog: PrepareWatchdog | None = None
+    ) -> None:
         self._wait_for = wait_for
         self._transaction = transaction
+        self._watchdog = watchdog or PrepareWatchdog(transaction)
         self.gid = transaction.gid
         self._thread = _current_thread()
         self._was_used_elsewhere = False
@@ -61,6 +66,7 @@ class SyncTransaction:
         self._seen = _Branches()
         self._works: list[Any] = []
         """The branches that have not been told the outcome, in the order in which their blocks ended."""
+        self._names: dict[Any, str] = {}
         self._participants: set[str] = set()
         self._rejected: dict[tuple[str, str], Exception] = {}
         """The errors of rejected sources, by participant and branch, until the block enlists a replacement."""
@@ -115,6 +121,7 @@ class SyncTransaction:
         with in_loop(run, self._transaction.enlist(participant, self._seen, branch=name)):
             self._unfinished += 1
             self._works.append(work)
+            self._names[work] = name
             self._participants.add(participant)
             yield work.begin(self.gid, name, self._transaction.left_s)
             work.keep()
@@ -161,7 +168,7 @@ class SyncTransaction:
             for work in self._works:
                 work.keep()
             for work in self._works:
-                work.prepare()
+                self._watchdog.prepare(self._names[work], work)
         except Exception as error:  # noqa: BLE001  # see above
             self._seen.failure = error
             self.roll_back()
@@ -199,9 +206,10 @@ def _current_thread() -> tuple[int, int]:
 @contextmanager
 def block(wait_for: Wait, transaction: ApplicationTransaction) -> Iterator[SyncTransaction]:
     """The context manager that `SyncClient.transaction` returns."""
+    watchdog = PrepareWatchdog(transaction)
     # The stack exits last, when the outcome is known.
-    with ExitStack() as ends, in_loop(wait_for, transaction):
-        tx = SyncTransaction(wait_for, transaction)
+    with ExitStack() as ends, in_loop(wait_for, watchdog):
+        tx = SyncTransaction(wait_for, transaction, watchdog)
         ends.callback(tx.settle)
         try:
             yield tx

@@ -486,6 +486,9 @@ class ApplicationTransaction:
             if error is not None and task not in late:
                 raise error
         if late:
+            for name, task in tasks.items():
+                if task in late:
+                    log_overdue_prepare(self.gid, name)
             raise TimeoutError(self._too_late)
 
     async def _aborted(self, reason: str) -> TransactionAborted | Conflict:
@@ -533,6 +536,16 @@ class ApplicationTransaction:
 
     def _opened(self) -> Mapping[str, OpenBranch]:
         return {name: branch for name, branch in self._branches.items() if branch is not None}
+
+
+def log_overdue_prepare(gid: str, branch: str) -> None:
+    """Names the branch that has caused a timeout, and the usual reasons."""
+    _log.warning(
+        "%s aborts because branch %s was still preparing at the deadline. Its database may be unresponsive, or waiting "
+        "for a lock or a synchronous replica",
+        gid,
+        branch,
+    )
 
 
 async def _finish(work: "Coroutine[Any, Any, _T] | asyncio.Task[_T]") -> _T:

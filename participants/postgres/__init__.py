@@ -24,6 +24,7 @@ sandbox             a transaction that is never committed, for tests
 application         an application's own asyncpg connection as a branch
 sync_application    an application's own psycopg, Django or SQLAlchemy connection as a branch
 deadline            makes the server enforce the deadline of an application's transaction
+cancellation        cancels a synchronous application's prepare after the deadline
 names               the names of branches, and the statements that insert their markers
 holders             finds the holders of the locks that branches wait for
 checks              checks the server's settings

@@ -36,6 +36,9 @@ Isolation = Literal["read_committed", "repeatable_read", "serializable"]
 
 _TIMEOUTS_VALID_S: Final = 1.0
 
+_CANCEL_WITHIN_S: Final = 1.0
+"""How long a cancelled prepare waits for its cancel request to reach the server."""
+
 _ENDED: Final = "the transaction was ended within its block"
 
 _BEGIN: Final = (
@@ -138,6 +141,18 @@ def _terminate(connection: Any) -> None:
     """Closes the connection. A pool's proxy would raise once its connection is lost, and hide the original error."""
     if (driver := _unwrapped(connection)) is not None and not driver.is_closed():
         driver.terminate()
+
+
+async def _terminate_after_cancel(connection: Any) -> None:
+    """Lets asyncpg deliver its cancel request, which closing the connection would discard, and then closes it.
+
+    A backend that waits for a synchronous standby ignores its timeouts, and does not notice that its client is gone.
+    """
+    try:
+        if (driver := _unwrapped(connection)) is not None and (requests := driver._cancellations):  # noqa: SLF001
+            await asyncio.wait(requests, timeout=_CANCEL_WITHIN_S)
+    finally:
+        _terminate(connection)
 
 
 async def _timeouts_ms(connection: Any, pool: Any) -> Sequence[int | None]:
@@ -246,6 +261,9 @@ class PostgresWork(Enlisted):
                 raise _ended_early() from None
             explain_failed_prepare(error)
             self._was_ended_by_prepare = self.is_connected and not self.connection.is_in_transaction()
+            raise
+        except (asyncio.CancelledError, TimeoutError):
+            await _terminate_after_cancel(self.connection)
             raise
         except BaseException:
             # The outcome is not known here. The server must not go on with the work when no client waits for it.

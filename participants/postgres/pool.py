@@ -83,7 +83,10 @@ class Pool:
         now = asyncio.get_running_loop().time()
         for connection, until in list(self._lent.items()):
             if until < now and not connection.is_closed():
-                _log.warning("a connection did not respond in time, and was closed")
+                _log.warning(
+                    "closed a database connection that did not respond in time. PostgreSQL may be unreachable, "
+                    "overloaded, or waiting for a synchronous standby"
+                )
                 pid = connection.get_server_pid()
                 connection.terminate()
                 self._given_up(pid)

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from ..sync_enlisted import OnDjango, OnSession, SyncEnlisted
+from .cancellation import Cancellation
 from .deadline import TIMEOUTS_QUERY, limit_statements
 from .errors import ENDED_IN_BLOCK, explain_failed_prepare
 from .names import literal, marker_statement, session_name, transaction_name
@@ -34,6 +35,7 @@ class SyncPostgres(SyncEnlisted):
         marker = marker_statement(gid, branch, schema=self._schema)
         self._last = f"{marker}; PREPARE TRANSACTION '{transaction_name(gid, branch)}'"
         self._driver = self._connect()
+        self._cancellation = Cancellation(self._driver, self._name)
         timeouts_ms = self._timeouts_ms()
         given = self._enter()
         statements = [f"SET LOCAL application_name TO {literal(self._name)}", *limit_statements(timeouts_ms, left_s)]
@@ -56,10 +58,15 @@ class SyncPostgres(SyncEnlisted):
                 "error, use a savepoint (`atomic` in Django)"
             )
         try:
-            self._execute(f"{self._last}; BEGIN" if self._always_commits else self._last)
+            with self._cancellation.allowed():
+                self._execute(f"{self._last}; BEGIN" if self._always_commits else self._last)
         except Exception as error:
             explain_failed_prepare(error)
             raise
+
+    def cancel_prepare(self) -> None:
+        """Asks the server to cancel the statement."""
+        self._cancellation.request()
 
     def roll_back(self) -> None:
         """Also reports a COMMIT in the block, which the application's own exception would hide."""

@@ -89,6 +89,7 @@ def test_importing_the_client_loads_no_node_modules() -> None:
         "outlast.coordinator.client.loops",
         "outlast.coordinator.client.nodes",
         "outlast.coordinator.client.payload_contents",
+        "outlast.coordinator.client.prepare_watchdog",
         "outlast.coordinator.client.results",
         "outlast.coordinator.client.retries",
         "outlast.coordinator.client.saga",
