@@ -1,21 +1,15 @@
 """Creates the HTTP server for a node's API, in plain text or with TLS and a limit on concurrent handshakes."""
 
-import asyncio
 import ssl
 from http import HTTPStatus
 from typing import Final
 
-from outlast.cluster.replication.network.tls_listener import TlsListener
-
 from ..config import NodeConfig
 from ..serving.client_connections import Clients
-from ..serving.http_server import HANDSHAKE_TIMEOUT_S, HttpServer
+from ..serving.http_server import HANDSHAKES_MAX, HttpServer
 from .api import Api
 from .application import Application
 from .exchange import HttpResponse, problem
-
-HANDSHAKES_MAX: Final = 256
-"""The limit on concurrent TLS handshakes with clients. Excess connections are closed."""
 
 _BACKLOG: Final = 1024
 
@@ -23,7 +17,7 @@ _BACKLOG: Final = 1024
 def server(api: Api, config: NodeConfig, context: ssl.SSLContext | None) -> HttpServer:
     """Create a node's HTTP server without starting it."""
     application = Application(api, config)
-    return _Server(
+    return HttpServer(
         application.on_aiohttp(),
         application.call,
         _clients(config),
@@ -32,6 +26,7 @@ def server(api: Api, config: NodeConfig, context: ssl.SSLContext | None) -> Http
         # A client that disconnects usually retries. Without cancellation, a slow node would do the work twice.
         cancels=True,
         backlog=_BACKLOG,
+        handshakes_max=HANDSHAKES_MAX,
     )
 
 
@@ -50,23 +45,3 @@ def _clients(config: NodeConfig) -> Clients:
 
 def _malformed(status: int, detail: str) -> HttpResponse:
     return problem(status, HTTPStatus(status).phrase, detail, code="malformed")
-
-
-class _Server(HttpServer):
-    """Limits TLS handshakes: a connection counts as a client only after its handshake, which may never end."""
-
-    _tls_listener: TlsListener | None = None
-
-    async def _listen(self, host: str, port: int) -> None:
-        if self._context is None:
-            await super()._listen(host, port)
-            return
-        self._tls_listener = TlsListener(
-            self._connection, self._context, handshakes_max=HANDSHAKES_MAX, handshake_timeout_s=HANDSHAKE_TIMEOUT_S
-        )
-        await self._tls_listener.start(host, port, backlog=self._backlog)
-
-    async def _close(self) -> None:
-        await super()._close()
-        if self._tls_listener is not None:
-            await asyncio.shield(self._tls_listener.close())

@@ -1,6 +1,8 @@
 """Decides on which addresses a participant's server may listen, and authenticates its callers."""
 
 import hmac
+import logging
+import time
 from typing import Final
 
 from outlast.coordinator.reading.addresses import Misspelt, host_of, is_loopback, is_private_name
@@ -9,6 +11,11 @@ from outlast.coordinator.serving.browsers import may_be_a_site
 from ..settings import ServerSettings, SettingsError
 from .exchange import HttpRequest
 from .problems import Problem
+
+_log = logging.getLogger(__name__)
+
+_WARN_AGAIN_S: Final = 60.0
+"""A rejected node retries several times per second, and would otherwise flood the log."""
 
 _PROXIES_SAY: Final = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
 """Headers that mark a request as forwarded by a proxy."""
@@ -56,6 +63,7 @@ class Guard:
 
     def __init__(self, settings: ServerSettings, *, local_only: bool = False) -> None:
         self._settings, self._local_only = settings, local_only
+        self._warn_again_at: dict[str, float] = {}
 
     def authenticate(self, request: HttpRequest) -> None:
         """Raises `Problem` unless the caller has sent an accepted token or certificate."""
@@ -76,13 +84,25 @@ class Guard:
             return
         scheme, _, shown = request.headers.get("Authorization", "").partition(" ")
         if scheme.lower() != "bearer" or not shown:
+            self._log_rejection("no token")
             or_else = "" if self._settings.client_ca is None else " or a node's certificate (not a client's)"
             raise Problem(401, "unauthenticated", f"this participant requires a bearer token{or_else}")
         tokens = (wanted, *self._settings.older_caller_tokens)
         # Compare with every token, so that the timing does not reveal which one was close.
         matches = [hmac.compare_digest(shown.encode(errors="replace"), each.encode()) for each in tokens]
         if not any(matches):
+            self._log_rejection("a wrong token")
             raise Problem(401, "forbidden", "this token is not accepted here")
+
+    def _log_rejection(self, sent: str) -> None:
+        """Logs that a caller lacks a node's certificate. A node in that position reports only a rejected token."""
+        if self._settings.client_ca is not None and (now := time.monotonic()) >= self._warn_again_at.get(sent, 0.0):
+            self._warn_again_at[sent] = now + _WARN_AGAIN_S
+            _log.warning(
+                "rejected a caller that sent %s and did not present a node's certificate. If the caller is a node, "
+                "check its token, or set its participants.certificate and participants.key to a node's .pem and .key",
+                sent,
+            )
 
 
 def _is_from_here(request: HttpRequest) -> bool:

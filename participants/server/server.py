@@ -45,7 +45,7 @@ from multidict import MultiMapping
 from outlast.coordinator.reading.addresses import joined
 from outlast.coordinator.serving.answers import HttpResponse
 from outlast.coordinator.serving.client_connections import Clients
-from outlast.coordinator.serving.http_server import HttpServer
+from outlast.coordinator.serving.http_server import HANDSHAKES_MAX, HttpServer
 from outlast.coordinator.serving.request_heads import Head
 from outlast.coordinator.telemetry.log_filter import report_errors
 from outlast.coordinator.telemetry.printing import say
@@ -91,6 +91,8 @@ class Participant(ServedManager):
             self._clients(),
             context=self._tls,
             stop_within_s=self._settings.stop_within_s,
+            # After a restart, all callers may reconnect at once.
+            handshakes_max=max(HANDSHAKES_MAX, self._settings.connections_limit),
         )
         await self._server.start(host, port)
         self.port = self._server.port

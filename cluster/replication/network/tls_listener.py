@@ -56,21 +56,19 @@ class TlsListener:
 
     async def start(self, host: str, port: int, *, backlog: int = 128) -> None:
         """Listen. Raises OSError."""
-        loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        # asyncio binds the sockets, so that an empty host or a machine without IPv6 is handled as it is without TLS.
+        bound = await asyncio.get_running_loop().create_server(asyncio.Protocol, host, port, start_serving=False)
         try:
-            for family, kind, number, _, address in dict.fromkeys(found):
-                listener = socket.socket(family, kind, number)
+            for each in bound.sockets:
+                listener = each.dup()
                 self._sockets.append(listener)
                 listener.setblocking(False)
-                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                if family == socket.AF_INET6:
-                    listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-                listener.bind(address)
                 listener.listen(backlog)
         except OSError:
             await self.close()
             raise
+        finally:
+            bound.close()
         for listener in self._sockets:
             self._listen(listener)
 

@@ -628,7 +628,7 @@ async def test_the_client_verifies_a_node_and_may_show_a_certificate(pki: Pki) -
 
 
 async def test_slow_clients_have_a_deadline(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("outlast.coordinator.http.listening.HANDSHAKE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("outlast.coordinator.serving.http_server.HANDSHAKE_TIMEOUT_S", 0.3)
     monkeypatch.setattr("outlast.coordinator.http.listening.HANDSHAKES_MAX", 2)
     (config,) = pki.cluster()
     host, port = config.me.api.split(":")
@@ -787,6 +787,14 @@ async def test_a_participant_beyond_loopback_needs_tls_and_a_token(pki: Pki, hos
     for settings, says in (({"caller_token": TOKEN}, "outlast certs"), (files, "a caller_token")):
         with pytest.raises(SettingsError, match=says):
             await start(NullManager(), host=host, settings=ServerSettings(**settings))
+
+
+async def test_a_participant_with_tls_names_a_port_that_is_in_use(pki: Pki) -> None:
+    pair = pki.participant("stock")
+    settings = ServerSettings(certificate=pair.certificate, key=pair.key)
+    async with serving() as first:
+        with pytest.raises(OSError, match=f"{first.port}.*address already in use"):
+            await start(NullManager(), port=first.port, settings=settings)
 
 
 async def test_a_participants_certificate_is_reloaded(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
