@@ -71,8 +71,8 @@ class ClusterFacts:
     refused: list[dict[str, Any]] = field(default_factory=list)
     expiries: list[expiry.Expiry] = field(default_factory=list)
     loaded: credentials.Loaded = field(default_factory=dict)
-    untrusted: dict[str, str] | None = field(default_factory=dict)
-    """The leader's token and certificate errors, by participant. None if its probes did not finish."""
+    probe_errors: dict[str, str] | None = field(default_factory=dict)
+    """Why the leader cannot call a participant, by name. None if its probes did not finish."""
     trouble: str | None = None
     now: float = 0.0
 
@@ -154,7 +154,7 @@ async def look(caller: Caller) -> ClusterFacts:
     except _Silent as error:
         facts.trouble = str(error)
     if facts.participants:
-        facts.untrusted = await probes.look(caller, next(node.url for node in facts.nodes if node.says))
+        facts.probe_errors = await probes.look(caller, next(node.url for node in facts.nodes if node.says))
     names = {node.url: node.says["node"] if node.says else node.url for node in facts.nodes}
     facts.expiries = await expiry.look(caller, names, facts.participants or ())
     facts.loaded = await credentials.look(caller, {node.says["node"]: node.url for node in facts.nodes if node.says})
@@ -272,7 +272,7 @@ def judge(facts: ClusterFacts, report: Report, *, limit_s: float) -> None:
         return
     if facts.participants is None or facts.unfinished is None or facts.heuristics is None:
         report.unseen.append(Unseen(where="transactions and participants", why=facts.trouble or "no leader"))
-    elif facts.untrusted is None:
+    elif facts.probe_errors is None:
         report.unseen.append(Unseen(where="access to participants", why="the leader's probes did not finish"))
     report.findings += _nodes(facts)
     report.findings += _participants(facts, limit_s)
@@ -472,18 +472,19 @@ def _participants(facts: ClusterFacts, limit_s: float) -> Iterable[Finding]:
         if each["reachable"]:
             if (cause := cause_in(each)) is not None:
                 yield database_finding(each["name"], cause)
-            if (trouble := (facts.untrusted or {}).get(each["name"])) is not None:
+            trouble = (facts.probe_errors or {}).get(each["name"])
+            if trouble is not None and probes.concerns_credentials(each["url"], trouble):
                 yield finding(
                     f"participant {each['name']}",
                     Severity.WARNING,
                     "participant_down",
                     f"the leader cannot call the participant at {each['url']}: {trouble}",
-                    _remedy_for_participant(each["name"], trouble),
+                    _remedy_for_participant(each["name"], each["url"], trouble),
                 )
             continue
         since = seconds_of(each.get("down_since"))
         long = since is not None and facts.now - since > limit_s
-        remedy = _remedy_for_participant(each["name"], str(each["trouble"]))
+        remedy = _remedy_for_participant(each["name"], each["url"], str(each["trouble"]))
         yield Finding(
             severity=Severity.CRITICAL if long and each["owed"] else Severity.WARNING,
             code="participant_down",
@@ -497,12 +498,19 @@ def _participants(facts: ClusterFacts, limit_s: float) -> Iterable[Finding]:
         )
 
 
-def _remedy_for_participant(name: str, trouble: str) -> str:
+def _remedy_for_participant(name: str, url: str, trouble: str) -> str:
     if "status 401" in trouble:
+        by_certificate = ". If the nodes should authenticate by certificate, check their participants.certificate"
         return (
             f"the nodes send the token in participant-{name}.token, or else participant_token. Add that token to the "
             "participant's --participant-token-file, and restart the participant. Alternatively, correct the nodes' "
             "token, and send them SIGHUP"
+        ) + (by_certificate if url.startswith("https://") else "")
+    if probes.may_reject_certificate(url, trouble):
+        return (
+            "check that the participant is running, and search its log for `TLS handshake`: it may be rejecting the "
+            "leader's client certificate. If so, set the nodes' participants.certificate to an unexpired node "
+            "certificate from the participant's --client-ca"
         )
     if "certificate" in trouble.lower():
         return "correct its certificate or the nodes' participants.ca, and send SIGHUP to the side that you changed"
