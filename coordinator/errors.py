@@ -55,6 +55,12 @@ class WrongToken(Definite):
     code, status, title = "forbidden", 401, "Wrong token"
 
 
+class UnlistedCertificate(WrongToken):
+    """The client certificate is valid, but the callers file does not list its name."""
+
+    title = "Unlisted client certificate"
+
+
 class Forbidden(Definite):
     """The request comes from a web page on another site."""
 

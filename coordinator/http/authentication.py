@@ -22,7 +22,7 @@ from typing import Final
 
 from ..callers import CLUSTER_CALLER, Caller, Callers, Role, token_hash
 from ..credentials import Credentials
-from ..errors import Unauthorized, WrongToken
+from ..errors import Unauthorized, UnlistedCertificate, WrongToken
 from ..serving.request_heads import Head
 from .exchange import HOW_TO_OPEN_LINK
 from .forwarder import PASSED_ON
@@ -101,7 +101,7 @@ def _named(name: str, callers: Callers, token: str) -> Caller:
     """The caller that a certificate names."""
     caller = callers.by_name.get(name)
     if caller is None:
-        raise WrongToken(f"the certificate is for {name[:100]!r}, which is not listed in callers_file")
+        raise UnlistedCertificate(f"the certificate is for {name[:100]!r}, which is not listed in callers_file")
     scheme = "Bearer" if caller.participants is None else _NODE_SCHEME
     return replace(caller, credentials=(("Authorization", f"{scheme} {token}"), (FOR, name)))
 

@@ -78,9 +78,10 @@ def require_route(caller: Caller, route: Route | Stream) -> None:
     """Raise `NotPermitted` unless the caller's role may call the route."""
     roles = (*ROLES_OF.get(name_of(route), _ONLY_OPERATORS), Role.OPERATOR)
     if caller.role not in roles:
+        *others, last = roles
+        needed = f"{', '.join(others)} or {last}" if others else last
         raise NotPermitted(
-            f"{caller.name} has the role {caller.role}, but {name_of(route)} needs the role {' or '.join(roles)}; "
-            "nothing was done"
+            f"{caller.name} has the role {caller.role}, but {name_of(route)} needs the role {needed}; nothing was done"
         )
 
 

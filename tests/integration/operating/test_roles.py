@@ -345,6 +345,7 @@ async def test_callers_cannot_borrow_another_identity(site: Site) -> None:
     for stranger in ("bob", "token"):
         reply = await (await site.who(stranger, proof="certificate")).call("GET", "/v1/cluster")
         assert (reply.status, stranger in reply.json["detail"]) == (401, True)
+        assert (reply.json["code"], reply.json["title"]) == ("forbidden", "Unlisted client certificate")
     eve.headers.update(bearer(token_of(site.folder, "ann")))
     assert (await eve.call("GET", "/v1/cluster")).json["caller"]["name"] == "ann", "a token wins over a certificate"
 
@@ -446,7 +447,8 @@ async def test_the_doctor_reports_a_failed_reload(site: Site) -> None:
 
 async def test_the_doctor_says_when_its_role_hides_transactions(site: Site) -> None:
     assert (await examined(site, "ann")).unseen == []
-    for name, why in (("shop", "shop is limited to specific participants"), ("prometheus", "has the role monitor")):
+    role = "has the role monitor, but GET /v1/transactions needs the role reader, client or operator"
+    for name, why in (("shop", "shop is limited to specific participants"), ("prometheus", role)):
         report = await examined(site, name)
         assert [why in each.why for each in report.unseen] == [True]
         assert report.restart is not None
