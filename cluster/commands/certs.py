@@ -319,17 +319,28 @@ def _explain(arguments: argparse.Namespace, made: _Made) -> None:
             "Add the new [[nodes]] entries to node.toml on the other nodes, and restart them (`outlast help "
             "OPERATIONS`)."
         )
-    if made.token is not None and made.files:
+    has_tokens = any(folder.glob("caller-*.token")) or not has_roles
+    if made.token is not None and has_tokens and len(made.files) > len(arguments.client):
         token = "caller-NAME.token" if has_roles else "token"
         print(f"\nCommands and clients: outlast tx list --url https://HOST:7001 --ca ca.pem --token-file {token}")
     if arguments.client:
-        print('\nTo authenticate clients by certificate, add to [tls] in every node.toml: client_ca = "ca.pem"')
+        _explain_clients(_names(arguments.client), has_roles=has_roles)
     for name in _names(arguments.participant):
         if name in made.new_participants:
             _explain_participant(folder, name, has_roles=has_roles)
         else:
             print(f"\nCopy the new .pem and .key of {name} to its machine, and send the participant SIGHUP.")
             print("Renewing a certificate changes no tokens. To create or replace those, see `outlast help SECURITY`.")
+
+
+def _explain_clients(names: Sequence[str], *, has_roles: bool) -> None:
+    print('\nTo authenticate clients by certificate, add to [tls] in every node.toml: client_ca = "ca.pem"')
+    for name in names:
+        stem = CertificateKind.CLIENT.file(name)
+        print(f"The client {name} then connects with:")
+        print(f'  Client(["https://HOST:7001"], ca="ca.pem", certificate="{stem}.pem", key="{stem}.key")')
+    advice = "To create a caller with a token, use --caller without --client" if has_roles else "Use --token-file token"
+    print(f"The outlast command cannot present a certificate. {advice}.")
 
 
 def _explain_callers(folder: Path, callers: Sequence[MadeCaller], *, is_new: bool) -> None:

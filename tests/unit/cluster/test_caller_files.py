@@ -162,3 +162,15 @@ def test_resolve_records_nothing_if_the_participants_token_is_unreadable(
         words = f"tx resolve shop-1-1 --branch stock --commit --tell --url http://127.0.0.1:{unused.getsockname()[1]}"
         assert main([*words.split(), "--participant-token-file", str(tmp_path / "missing")]) == 2
     assert "missing cannot be read" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_a_client_with_only_a_certificate_is_not_told_to_use_a_token_file(tmp_path, capsys, is_new):
+    cluster = "--cluster shop --node n1=localhost"
+    if not is_new:
+        assert certs(tmp_path, f"{cluster} --roles") == 0
+        assert "--token-file caller-NAME.token" in capsys.readouterr().out
+    assert certs(tmp_path, f"--client web --caller web=client {cluster if is_new else ''}") == 0
+    out = capsys.readouterr().out
+    assert "--token-file" not in out
+    assert 'certificate="client-web.pem", key="client-web.key"' in out
