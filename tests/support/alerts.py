@@ -20,7 +20,7 @@ def rules(text: str | None = None) -> list[dict[str, str]]:
     """The alerts, read as the plain YAML that they are written in: two levels of maps in a list."""
     found: list[dict[str, str]] = []
     for line in (RULES.read_text() if text is None else text).splitlines():
-        match = re.fullmatch(r"( *)(- )?([a-z]+): ?(.*)", line)
+        match = re.fullmatch(r"( *)(- )?([a-z_]+): ?(.*)", line)
         if line.startswith("#"):
             continue
         assert match, f"not in the plain style: {line}"
@@ -74,10 +74,10 @@ def unanswered(queries: Mapping[str, Collection[str]], pages: Iterable[str], fol
     names = list(queries)
     asked = [
         (f'group by (is) (label_replace({query}, "is", "there", "{label}", "{label and ".+"}") > -{number})', [_THERE])
-        for number, query in enumerate(names)
+        for number, query in enumerate(names, start=1)  # `> -0` would hide a result of 0
         for label in queries[query] or [""]
     ]
-    return {names[number] for number in _failed(folder, [_test(series, 15, 15, asked)])}
+    return {names[number - 1] for number in _failed(folder, [_test(series, 15, 15, asked)])}
 
 
 _THERE = {"is": "there"}

@@ -26,6 +26,7 @@ from tests.support.logs import Replicas
 from tests.support.nodes import RunningNode, configs, running
 from tests.support.participants import ScriptedParticipant, hang, on, saying
 from tests.support.waiting import eventually
+from tests.unit.coordinator.leader.led import on_hand
 
 DOCS = ROOT / "docs"
 TYPE = re.compile(r"^# TYPE (\S+) (\S+)$", re.MULTILINE)
@@ -356,6 +357,18 @@ async def test_the_dashboard_shows_one_cluster(shown: list[str], tmp_path: Path)
     assert unanswered(asked, pages, tmp_path) == of_clusters
     careless = queries(DASHBOARD.replace("on (job, instance) outlast_cluster", "on (job) outlast_cluster"), "bank")
     assert unanswered(careless, pages, tmp_path) == set()
+
+
+@pytest.mark.tools
+async def test_the_dashboard_shows_no_leader_metrics_without_a_leader(tmp_path: Path) -> None:
+    """A follower reports 0 for some of them, which would look like an idle cluster."""
+    table = (DOCS / "MONITORING.md").read_text().partition("come from the leader")[2].partition("Every node reports")[0]
+    names = re.findall(r"^\| `(outlast_\w+)`", table, re.MULTILINE)
+    asked = {query: labels for query, labels in queries(DASHBOARD).items() if any(name in query for name in names)}
+    assert asked
+    async with on_hand() as follower:
+        page = await scrape(follower.running.url)
+    assert unanswered(asked, [page], tmp_path) == set(asked)
 
 
 def test_every_panel_of_the_dashboard_says_what_it_shows_and_what_to_do() -> None:
