@@ -96,7 +96,7 @@ CASES = [
         SHOP,
         {"cluster": "bank"},
     ),
-    case("Contradiction", "resolved", node("n1", {CONTRADICTED: lambda now: 1 if now < 14 else 0})),
+    case("Contradiction", "resolved", node("n1", {CONTRADICTED: lambda now: 1 if now < 13 else 0})),
     case("StepStuck", "an undo", node("n1", {STUCK: since(14, 1)}), STOCK),
     case(
         "StepStuck",
@@ -104,14 +104,14 @@ CASES = [
         node("n1", {STUCK: until(14, 1)}, ends_min=14) | node("n2", {STUCK: since(14, 1, None)}),
         STOCK,
     ),
-    case("StepStuck", "until it was resolved", node("n1", {STUCK: lambda now: 1 if now < 14 else 0})),
+    case("StepStuck", "until it was resolved", node("n1", {STUCK: lambda now: 1 if now < 8 else 0})),
     case("HeuristicHazard", "one", node("n1", {HAZARD: since(14, 1)}), SHOP),
-    case("HeuristicHazard", "acknowledged", node("n1", {HAZARD: lambda now: 1 if now < 14 else 0})),
+    case("HeuristicHazard", "acknowledged", node("n1", {HAZARD: lambda now: 1 if now < 13 else 0})),
     case("RestoreUnfinished", "for a long time", node("n1", {RESTORING: always(1)}), SHOP),
     case("RestoreUnfinished", "for a few minutes", node("n1", {RESTORING: since(10, 1)})),
-    case("RestoreUnfinished", "finished", node("n1", {RESTORING: since(14, 0, before=1)})),
+    case("RestoreUnfinished", "finished", node("n1", {RESTORING: since(13, 0, before=1)})),
     case("IncompleteSagas", "one", node("n1", {INCOMPLETE: since(14, 1)}), SHOP),
-    case("IncompleteSagas", "acknowledged", node("n1", {INCOMPLETE: lambda now: 1 if now < 14 else 0})),
+    case("IncompleteSagas", "acknowledged", node("n1", {INCOMPLETE: lambda now: 1 if now < 13 else 0})),
     case("ResolvedByHand", "yesterday", node("n1", {MIXED: always(1)}), {**SHOP, "kind": "mixed"}, at_min=65),
     case("ResolvedByHand", "just now", node("n1", {MIXED: since(20, 1)}), at_min=65),
     case("ParticipantAlarm", "while it is scraped", server({ALARMS: since(10, 1)}), P1),
@@ -209,6 +209,42 @@ def told(*, fires: bool) -> set[str]:
 def test_every_alert_fires_when_it_should_and_only_then(tmp_path: Path, scrape_s: int) -> None:
     """60 s is what Prometheus does unless it is told otherwise."""
     assert wrong(CASES, tmp_path, scrape_s=scrape_s) == set()
+
+
+def failover(metric: str, old: Shown, new: Shown, minute: float) -> dict[str, Shown]:
+    """The leader is killed at `minute`, and Prometheus first scrapes the new leader a minute later."""
+    killed = node("n1", {metric: lambda now: old(now) if now < minute else None}, ends_min=minute)
+    return killed | node("n2", {metric: lambda now: new(now) if now >= minute + 1 else None})
+
+
+@pytest.mark.parametrize("scrape_s", [15, 60])
+def test_alerts_keep_firing_across_a_leader_change(tmp_path: Path, scrape_s: int) -> None:
+    cases = [
+        case(alert, f"after {later} min", failover(metric, old, new, minute), labels, at_min=minute + later)
+        for alert, metric, old, new, labels, minute, checked in [
+            ("BranchInDoubt", IN_DOUBT_S, always(90), always(90), STOCK, 2, (0, 2)),
+            ("ParticipantDown", DOWN_S, rising(0, 60), rising(3, 60), STOCK, 2, (0, 1.5, 2)),
+            ("ParticipantBacklog", SENT_AWAY, rising(0, 30), rising(7, 30), STOCK, 7, (0, 2)),
+            ("Contradiction", CONTRADICTED, always(1), always(1), SHOP, 2, (0, 2)),
+            # In an undecided saga, the new leader waits for stuck_after_s again.
+            ("StepStuck", STUCK, always(1), since(8, 1), STOCK, 2, (0, 5.75, 7)),
+            ("HeuristicHazard", HAZARD, always(1), always(1), SHOP, 2, (0, 2)),
+            ("RestoreUnfinished", RESTORING, always(1), always(1), SHOP, 11, (0, 2)),
+            ("IncompleteSagas", INCOMPLETE, always(1), always(1), SHOP, 2, (0, 2)),
+            ("ResolvedByHand", MIXED, always(1), always(1), SHOP | {"kind": "mixed"}, 61, (2,)),
+            ("TransactionOld", OLDEST_S, always(900), always(900), SHOP, 2, (0, 2)),
+            ("LedgerFull", "outlast_retained_ratio", always(0.9), always(0.9), SHOP, 2, (0, 2)),
+        ]
+        for later in checked
+    ]
+    assert wrong(cases, tmp_path, scrape_s=scrape_s) == set()
+
+
+def test_alert_summaries_quote_the_names_of_settings() -> None:
+    """A participant has a setting named `certificate`, which would otherwise read as part of the sentence."""
+    summaries = [rule["summary"] for rule in rules() if "$labels.setting" in rule["summary"]]
+    assert summaries
+    assert all('setting "{{ $labels.setting }}"' in summary for summary in summaries)
 
 
 def test_prometheus_accepts_the_configuration_in_the_manual(tmp_path: Path) -> None:
