@@ -244,9 +244,16 @@ def awaited(each: dict[str, Any]) -> str:
             }.get(what, f"{what} {of}")
             down = f"; the participant has not responded since {each['down_since']}" if each["down_since"] else ""
             trouble = f": {with_exception(each['trouble'], each)}" if each["trouble"] else ""
-            tries = f", tried {each['tries']} times since {each.get('since')}" if each.get("tries") else ""
-            stuck = f" (stuck{tries})" if each.get("stuck") else ""
+            stuck = f" (stuck{_attempts(each)})" if each.get("stuck") else ""
             return f"{words}{stuck}{down}{trouble}"
+
+
+def _attempts(step: Mapping[str, Any]) -> str:
+    """The time and the count are stated separately, because the count restarts when the leader changes."""
+    tries = step.get("tries")
+    if not tries:
+        return ""
+    return f", waiting since {step.get('since')}; {tries} attempt{'' if tries == 1 else 's'} by the current leader"
 
 
 def page(answer: ApiResponse) -> tuple[list[dict[str, Any]], str | None]:

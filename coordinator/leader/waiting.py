@@ -36,7 +36,8 @@ class Delay:
     """Why a saga step has not been done or compensated yet.
 
     trouble: the participant's last answer, or why it is unreachable.
-    since: when the message was first sent, in milliseconds since 1970.
+    since: when the message was first sent, in milliseconds since 1970. A new leader does not know that time, and uses
+        the time of the decision, or of its takeover if the saga is undecided.
     tries: how many attempts by this leader the participant has answered without success.
     stuck: the step or compensation must succeed, but has been failing for `stuck_after_s`, so it needs an operator.
     """

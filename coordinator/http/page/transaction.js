@@ -102,8 +102,8 @@ function waits(txn, changed) {
         (each.trouble || each.down_since) && make("span", { class: "trouble" }, withException(each.trouble, each.exception) ?? "no answer",
           each.down_since && age(each.down_since, ", for ")),
         each.stuck && each.for === "completion" && make("span", { class: "trouble" }, "Stuck: the saga cannot end until someone answers."),
-        each.stuck && each.for !== "completion" && make("span", { class: "trouble" }, "Stuck: it has failed ",
-          each.tries ? `${plural(each.tries, "time")} ` : "", age(each.since, each.tries ? "in " : "for "),
+        each.stuck && each.for !== "completion" && make("span", { class: "trouble" }, "Stuck: waiting ",
+          age(each.since, "for "), each.tries ? `. The current leader has made ${plural(each.tries, "attempt")}` : "",
           txn.decision === null && !txn.closing ? ". Outlast retries until the step times out." : ". Outlast keeps retrying.")),
       remedy(txn, each, changed),
     ))));

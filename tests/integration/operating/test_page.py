@@ -382,7 +382,8 @@ async def test_a_saga_that_is_stuck_is_seen_at_a_glance(tab: Tab, scripted: Scri
             await tab.click(name)
             await tab.sees("bank: the bank is closed")
             await tab.click(gid)
-            await tab.sees("Stuck: it has failed")
+            await tab.sees("Stuck: waiting for")
+            await tab.sees("The current leader has made")
             await tab.sees("the bank is closed")
             await tab.click("All transactions")
 

@@ -8,7 +8,7 @@ import pytest
 from outlast.cluster.commands.terminal import table
 from outlast.cluster.commands.times import a_date
 from outlast.cluster.commands.tx.output import in_a_line, print_transaction
-from outlast.cluster.response_checks import TRANSACTION, fits
+from outlast.cluster.response_checks import TRANSACTION, awaited, fits
 from outlast.coordinator.protocol.transaction import Heuristic
 
 WAITING = {"trouble": None, "down_since": None, "until": None, "stuck": False}
@@ -238,3 +238,11 @@ def test_columns_grow_beyond_their_minimum_width():
     rows = [("n1", "http://a"), ("shop-outlast-0", "http://b")]
     assert [*table(rows[:1], at_least=(10,))] == ["n1          http://a"]
     assert [*table(rows, at_least=(10,))] == ["n1              http://a", "shop-outlast-0  http://b"]
+
+
+@pytest.mark.parametrize(("tries", "attempts"), [(1, "1 attempt"), (3, "3 attempts")])
+def test_the_attempts_of_a_stuck_step_are_attributed_to_the_current_leader(tries: int, attempts: str) -> None:
+    """After a failover, `tries` restarts from zero, but `since` may be much earlier."""
+    step = {"for": "step", "participant": "mail", "branch": "send", "down_since": None, "trouble": None}
+    text = awaited({**step, "stuck": True, "since": "2026-01-01T10:00:00Z", "tries": tries})
+    assert text.endswith(f"(stuck, waiting since 2026-01-01T10:00:00Z; {attempts} by the current leader)")
