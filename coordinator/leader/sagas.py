@@ -1,6 +1,5 @@
 """The leader's work for sagas: fills earlier results into step payloads, checks new results, and finds stuck steps."""
 
-import logging
 from collections.abc import Iterator, Mapping
 
 from outlast.cluster.replication.clock import Clock
@@ -17,8 +16,6 @@ from .delivery.queues import Key, Stuck
 from .refusals import why_not_enough
 from .running import Running
 from .waiting import Delay
-
-_log = logging.getLogger(__name__)
 
 
 class _ResultLost(Misread):
@@ -88,7 +85,7 @@ class Sagas:
         elif type(message) is Do and message.kind != StepKind.RETRY:
             running.tally = running.tally.heard(Refused(gid=gid, branch=branch, reason=why))
         else:
-            _log.warning("%s of %s cannot be sent, and an operator has to resolve it: %s", branch, gid, why)
+            self._delivery.stuck_log.unsendable(participant, message, why)
             running.tally = replace(running.tally, silences={**(running.tally.silences or {}), branch: why})
             self.unsendable[gid, branch] = participant, self._clock.monotonic_s() - owed_s
 

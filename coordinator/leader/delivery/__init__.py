@@ -5,6 +5,7 @@ queues           the queues of unanswered messages, per participant
 requests         encodes messages as HTTP requests, and decodes the responses
 backoff          the pauses between retries
 step_timings     the durations and attempts of recent saga steps
+stuck_log        the rate-limited warnings about stuck saga steps
 traces           the trace context that accompanies a transaction's messages
 exceptions       the exceptions that participants report for failed operations
 

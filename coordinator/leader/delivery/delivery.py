@@ -75,6 +75,7 @@ from .queues import (
 from .requests import Garbled, ParticipantRequests, result_of
 from .response_times import FEW
 from .step_timings import StepTimings
+from .stuck_log import StuckLog
 
 _log = logging.getLogger(__name__)
 
@@ -140,6 +141,7 @@ class Delivery:
         self._postponer = Postponer(clock, self._start_workers)
         self.channels = Channels()
         self.step_timings = StepTimings(clock, self.channels)
+        self.stuck_log = StuckLog(clock, timing.stuck_after_s)
         self._tasks: set[asyncio.Task[None]] = set()
 
     # -------------------------------------------------------------------------------------------- for the driver
@@ -519,6 +521,8 @@ class Delivery:
         channel.failures = max(channel.failures, 1) if is_halved else channel.failures + 1
         delay_s = self._backoff.rest_s(0 if is_halved else channel.failures - 1)
         channel.down_timer = asyncio.get_running_loop().call_later(delay_s, self._probe, channel)
+        if channel.for_steps:
+            self.stuck_log.check(channel, channel.messages.values())  # the probe may not include the stuck steps
 
     def _end_unsent(self, channel: Channel, batch: list[QueuedMessage]) -> None:
         """Answer any `Undo` or `Halt` that replaced one of these steps during an attempt that got no connection."""
@@ -569,6 +573,8 @@ class Delivery:
         queued.tries += 1
         queued.new = False
         self._postponer.postpone(channel, queue, queued, rest_s)
+        if channel.for_steps:
+            self.stuck_log.check(channel, (queued,))
 
 
 def _is_result(answer: Answer | str) -> bool:

@@ -462,6 +462,45 @@ async def test_all_compensations_are_stuck_while_their_participant_is_down(scrip
         assert all(led.driver.waiting_for(shop.txn(gid))[0].delay.stuck for gid in gids)
 
 
+@pytest.mark.parametrize("is_down", [False, True], ids=["the step fails", "the participant is down"])
+async def test_stuck_steps_are_logged_once_per_minute(
+    scripted: ScriptedParticipant, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, is_down: bool
+) -> None:
+    monkeypatch.setattr(Backoff, "rest_s", lambda *_: 0.0)
+    clock = FakeClock()
+    async with on_hand(clock=clock) as led:
+        await led.led()
+        await led.running.register("shop", scripted.url)
+        shop = Shop(led, scripted, {"do r": {"state": "refused", "reason": "out of\npaper"}})
+        gids = [await shop.begin(plan("p", PIVOT), plan("r", RETRY, "p")) for _ in range(5)]
+        await eventually(lambda: all(shop.txn(gid).decision is COMMIT for gid in gids))
+        if is_down:
+            await scripted.stop()
+        messages = led.driver.delivery.channels.steps["shop"].messages.values()
+
+        async def logged_after_more_failures() -> list[str]:
+            before = sum(queued.failures for queued in messages)
+            await eventually(lambda: sum(queued.failures for queued in messages) > before + 20)
+            return [line for line in caplog.messages if "is stuck" in line]
+
+        assert await logged_after_more_failures() == []
+        clock.pass_s(Timing().stuck_after_s)
+        (line,) = await logged_after_more_failures()
+        assert line.startswith(tuple(f"participant shop: step r of {gid} is stuck: " for gid in gids))
+        assert ("out of paper" in line) != is_down
+        clock.pass_s(61)
+        _, line = await logged_after_more_failures()
+        assert "similar messages were suppressed" in line
+
+
+async def test_steps_that_lack_a_result_do_not_flood_the_log(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    plans = plan("p", PIVOT), plan("r", RETRY, "p", payload={"$result": "p", "at": "/no"})
+    gids = [await shop.begin(*plans) for _ in range(3)]
+    await eventually(lambda: stuck(shop.led) == gids)
+    (line,) = (line for line in caplog.messages if "no_result" in line)
+    assert "is stuck" in line
+
+
 async def test_other_work_gets_its_turn_while_stuck_steps_are_counted(shop: Shop) -> None:
     """Thousands may wait for each participant, and a leader must send heartbeats meanwhile."""
     shop.server.rule = hang
