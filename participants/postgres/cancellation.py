@@ -6,9 +6,8 @@ cancelled only after the deadline, when the transaction is certain to abort.
 """
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from importlib import import_module
 from typing import Any, Final
 
 _WITHIN_S: Final = 5
@@ -48,13 +47,20 @@ class Cancellation:
 
     def _send(self) -> None:
         info = self._connection.info
-        is_psycopg2 = hasattr(info, "dsn_parameters")
-        driver = import_module("psycopg2" if is_psycopg2 else "psycopg")
-        if hasattr(driver, "capabilities") and driver.capabilities.has_cancel_safe():
-            self._connection.cancel_safe(timeout=_WITHIN_S)
+        if hasattr(info, "dsn_parameters"):
+            import psycopg2
+
+            self._send_by_query(psycopg2.connect, info.dsn_parameters)
             return
-        # The older `cancel` holds the GIL and has no timeout, so an unresponsive server would freeze the whole process.
-        parameters = info.dsn_parameters if is_psycopg2 else info.get_parameters()
-        parameters |= {"password": info.password, "connect_timeout": _WITHIN_S}
-        with closing(driver.connect(**parameters)) as other, other.cursor() as cursor:
+        import psycopg
+
+        if hasattr(psycopg, "capabilities") and psycopg.capabilities.has_cancel_safe():
+            self._connection.cancel_safe(timeout=_WITHIN_S)
+        else:
+            self._send_by_query(psycopg.connect, info.get_parameters())
+
+    def _send_by_query(self, connect: Callable[..., Any], parameters: dict[str, Any]) -> None:
+        """Avoids the driver's `cancel`, which can hold the GIL for as long as the server does not respond."""
+        parameters |= {"password": self._connection.info.password, "connect_timeout": _WITHIN_S}
+        with closing(connect(**parameters)) as other, other.cursor() as cursor:
             cursor.execute(_CANCEL_BY_NAME, (self._name,))
