@@ -52,7 +52,7 @@ class SyncEnlisted(ABC):
         self._blocks.close()
 
     def cancel_prepare(self) -> None:  # noqa: B027  # not every database can
-        """Makes an overdue `prepare` return or raise. Is called from another thread, until `prepare` has ended."""
+        """Makes an overdue `prepare` return or raise. The client calls this method repeatedly, from other threads."""
 
     def roll_back(self) -> None:
         """Rolls back unless the branch is prepared, and releases the connection."""

@@ -28,7 +28,7 @@ class PrepareWatchdog:
 
     async def __aenter__(self) -> None:
         await self._transaction.__aenter__()
-        self._check_in(self._transaction.left_s)
+        self._schedule_check(self._transaction.left_s)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -37,29 +37,31 @@ class PrepareWatchdog:
         await self._transaction.__aexit__(kind, error, trace)
 
     def prepare(self, name: str, work: Any) -> None:
-        """Prepares a branch in the caller's thread. Raises TimeoutError if the deadline has already passed."""
+        """Prepares a branch in the caller's thread. Raises TimeoutError if the deadline passes first."""
         try:
             # In this order, either the timer sees the branch, or this thread sees that the deadline has passed.
             self._preparing = name, work
             if not self._transaction.left_s:
                 raise TimeoutError(f"the deadline passed before branch {name} was prepared")
             work.prepare()
+            if not self._transaction.left_s:
+                raise TimeoutError(f"branch {name} was still preparing at the deadline")
         finally:
             self._preparing = None
 
-    def _check_in(self, delay_s: float) -> None:
+    def _schedule_check(self, delay_s: float) -> None:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._check)
 
     def _check(self) -> None:
         if left_s := self._transaction.left_s:
             # Timers can fire early, and a cancelled prepare must never lead to a commit.
-            self._check_in(left_s)
+            self._schedule_check(left_s)
         elif (preparing := self._preparing) is not None:
             name, work = preparing
             if not self._has_logged:
                 self._has_logged = True
                 log_overdue_prepare(self._transaction.gid, name)
-            self._check_in(_RETRY_AFTER_S)
+            self._schedule_check(_RETRY_AFTER_S)
             start_native_thread(partial(self._cancel, name, work))
 
     def _cancel(self, name: str, work: Any) -> None:

@@ -17,16 +17,20 @@ import os
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager
-from typing import Any, Self
+from typing import Any, Final, Self
 
 from .adapters import sync_work_on
 from .coroutines import run_now
+from .errors import Unavailable
 from .prepare_watchdog import PrepareWatchdog
 from .results import TransactionResult
 from .transaction import ApplicationTransaction
 from .unentered import UnenteredBlocks
 
 _log = logging.getLogger(__name__)
+
+_ENLIST_GRACE_S: Final = 1.0
+"""How long after the deadline `enlist` still waits for the cluster, which normally responds with the abort."""
 
 Wait = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine in the client's event loop, and returns its result."""
@@ -117,7 +121,7 @@ class SyncTransaction:
             raise
         self._replace_rejected(participant, name)
         # Switching threads is expensive. Without a request, the event loop's part never suspends, and can run here.
-        run = run_now if self._transaction.is_announced(participant, name) else self._wait_for
+        run = run_now if self._transaction.is_announced(participant, name) else self._wait_until_deadline
         with in_loop(run, self._transaction.enlist(participant, self._seen, branch=name)):
             self._unfinished += 1
             self._works.append(work)
@@ -127,6 +131,21 @@ class SyncTransaction:
             work.keep()
             self._works.sort(key=lambda each: each is work)
             self._unfinished -= 1
+
+    def _wait_until_deadline(self, request: Coroutine[Any, Any, Any]) -> Any:
+        """Keeps the retries of a request from going on for all of `patience_s` after the transaction has timed out."""
+
+        async def limited() -> Any:
+            try:
+                async with asyncio.timeout(self._transaction.left_s + _ENLIST_GRACE_S):
+                    return await request
+            except TimeoutError:
+                raise Unavailable(
+                    f"{self.gid} timed out while enlisting a branch: the cluster is unavailable, or the participant is "
+                    "overloaded"
+                ) from None
+
+        return self._wait_for(limited())
 
     def _replace_rejected(self, participant: str, name: str) -> None:
         """Treats a new source as the fallback for those that were rejected for its participant or its branch."""
@@ -169,7 +188,9 @@ class SyncTransaction:
                 work.keep()
             for work in self._works:
                 self._watchdog.prepare(self._names[work], work)
-        except Exception as error:  # noqa: BLE001  # see above
+        except Exception as error:
+            if not self._transaction.left_s:
+                raise  # `block` reports the timeout, with this error among its causes
             self._seen.failure = error
             self.roll_back()
         self._seen.has_hooks = any(work.has_hooks for work in self._works)

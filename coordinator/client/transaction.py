@@ -542,7 +542,7 @@ def log_overdue_prepare(gid: str, branch: str) -> None:
     """Names the branch that has caused a timeout, and the usual reasons."""
     _log.warning(
         "%s aborts because branch %s was still preparing at the deadline. Its database may be unresponsive, or waiting "
-        "for a lock or a synchronous replica",
+        "for a lock, a standby or a replica",
         gid,
         branch,
     )

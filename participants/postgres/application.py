@@ -144,7 +144,7 @@ def _terminate(connection: Any) -> None:
 
 
 async def _terminate_after_cancel(connection: Any) -> None:
-    """Lets asyncpg deliver its cancel request, which closing the connection would discard, and then closes it.
+    """Waits for asyncpg to send its cancel request, and then closes the connection.
 
     A backend that waits for a synchronous standby ignores its timeouts, and does not notice that its client is gone.
     """
