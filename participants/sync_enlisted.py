@@ -51,7 +51,7 @@ class SyncEnlisted(ABC):
         self._prepare()
         self._blocks.close()
 
-    def cancel_prepare(self) -> None:  # noqa: B027  # not every database can
+    def cancel_prepare(self) -> None:  # noqa: B027  # optional: only PostgreSQL implements this method
         """Makes an overdue `prepare` return or raise. The client calls this method repeatedly, from other threads."""
 
     def roll_back(self) -> None:

@@ -469,6 +469,6 @@ def _replication(facts: MariaDbFacts) -> Iterable[Finding]:
     yield from standby_away(
         facts.where,
         facts.unreplicated,
-        f"make sure that a replica is connected ({source.capitalize()}_clients), or stop requiring one, and accept "
-        f"that a failover can lose data: SET GLOBAL {source}_enabled = OFF",
+        f"make sure that a replica is connected ({source.capitalize()}_clients) and responding. Alternatively, stop "
+        f"requiring one, and accept that a failover can lose data: SET GLOBAL {source}_enabled = OFF",
     )

@@ -30,6 +30,7 @@ from .replication_status import (
     WRITABLE_REPLICA,
     WRITABLE_REPLICA_REMEDY,
     ReplicationStatus,
+    is_semi_sync_active,
     replication_status,
 )
 from .session import Session
@@ -69,7 +70,7 @@ class Replicas:
         self._looks: Batcher[None, None] = Batcher(self._look_again, at_most=_WAITERS)
         self._is_closed = False
         self.are_waited_for = False
-        self._were_ever_waited_for = self._has_binary_log = False
+        self._were_ever_waited_for = self._has_binary_log = self._was_active = False
         self._status, self._status_due_s = ReplicationStatus(), 0.0
         self._generation = 0
         """The value of `Connections.generation` when the status was last read."""
@@ -123,8 +124,11 @@ class Replicas:
         enabled = {str(name) for name, value in rows if str(value) == "ON"}
         self._has_binary_log, self.are_waited_for = "log_bin" in enabled, not enabled.isdisjoint(names)
         self._were_ever_waited_for |= self.are_waited_for
-        if generation != self._generation or time.monotonic() >= self._status_due_s:
+        # A fallback is reported at once, because an operator may be about to fail over.
+        is_active = self.are_waited_for and await is_semi_sync_active(session)
+        if generation != self._generation or is_active != self._was_active or time.monotonic() >= self._status_due_s:
             await self._report_risks(session)
+            self._was_active = is_active
             self._generation, self._status_due_s = generation, time.monotonic() + STATUS_EVERY_S
 
     async def _report_risks(self, session: Session) -> None:

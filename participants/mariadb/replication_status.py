@@ -44,9 +44,12 @@ async def replication_status(session: "Session", *, is_semi_sync: bool) -> Repli
     # As a column of the query above, this variable would read as 0 on MariaDB 10.11 even when it is on.
     ((read_only,),) = await session.rows(f"SELECT {READ_ONLY}")
     is_writable = str(read_only) in ("0", "OFF")
-    has_fallen_back = False
-    if is_semi_sync and is_writable:
-        names = "('Rpl_semi_sync_master_status', 'Rpl_semi_sync_source_status')"
-        rows = await session.rows(f"SHOW GLOBAL STATUS WHERE Variable_name IN {names}")
-        has_fallen_back = all(str(value) == "OFF" for _, value in rows)
+    has_fallen_back = is_semi_sync and is_writable and not await is_semi_sync_active(session)
     return ReplicationStatus(int(replicas or 0), is_writable and int(appliers or 0) > 0, has_fallen_back)
+
+
+async def is_semi_sync_active(session: "Session") -> bool:
+    """Whether commits currently wait for a replica. Raises the driver's errors."""
+    names = "('Rpl_semi_sync_master_status', 'Rpl_semi_sync_source_status')"
+    rows = await session.rows(f"SHOW GLOBAL STATUS WHERE Variable_name IN {names}")
+    return any(str(value) != "OFF" for _, value in rows)

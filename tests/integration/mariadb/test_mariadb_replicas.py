@@ -537,3 +537,13 @@ async def test_a_compensation_ignores_an_attempt_that_a_failover_has_lost(monkey
             assert isinstance(await do(bench, gid, on=other, op="pay", account="ann", amount=3), Done)
         assert isinstance(await step_result(undo, bench, gid), Acked)
         assert await bench.balance("ann") == 100
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_fallback_is_logged_without_waiting_for_the_periodic_status_check(kind, caplog, monkeypatch):
+    monkeypatch.setattr("outlast.participants.mariadb.replicas.STATUS_EVERY_S", 3600)
+    async with pair_with_bench(kind) as (pair, _):
+        assert "has fallen back" not in caplog.text
+        await pair.replica.single("STOP REPLICA")
+        await pair.source.single(f"SET GLOBAL {pair.variables}_timeout = 1; CREATE DATABASE unreplicated")
+        await eventually(lambda: "has fallen back" in caplog.text, "the participant logs the fallback")
