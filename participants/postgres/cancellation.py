@@ -18,6 +18,9 @@ _log = logging.getLogger(__name__)
 _WITHIN_S: Final = 3
 """How long an attempt to cancel may take."""
 
+_REQUESTS_MAX: Final = 3
+"""How many requests a backend may ignore, as it does while its disk hangs, before the connection is closed."""
+
 _RUNNING: Final = 1
 """libpq's transaction status while a statement is in progress."""
 
@@ -31,6 +34,7 @@ class Cancellation:
 
     def __init__(self, connection: Any, name: str) -> None:
         self._connection, self._name = connection, name
+        self._requests_left = _REQUESTS_MAX
         self._lock = threading.Lock()
         """Unlocked only inside `allowed`, so that a late request cannot hit the connection's next user."""
         self._lock.acquire()
@@ -55,7 +59,8 @@ class Cancellation:
         try:
             # A duplicate stays valid even if the driver closes its own descriptor meanwhile.
             with socket.socket(fileno=os.dup(self._connection.fileno())) as duplicate:
-                if not self._cancel():
+                self._requests_left -= 1
+                if self._requests_left < 0 or not self._cancel():
                     # This wakes the blocked thread, and a request that arrives later finds no statement to cancel.
                     duplicate.shutdown(socket.SHUT_RDWR)
         finally:

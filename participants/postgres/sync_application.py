@@ -62,6 +62,8 @@ class SyncPostgres(SyncEnlisted):
                 self._execute(f"{self._last}; BEGIN" if self._always_commits else self._last)
         except Exception as error:
             explain_failed_prepare(error)
+            if self._driver.closed:
+                self._disconnect()  # Django would reconnect while it rolls back, and hang if the server is frozen
             raise
 
     def cancel_prepare(self) -> None:

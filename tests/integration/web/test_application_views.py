@@ -2,7 +2,9 @@
 
 import asyncio
 import gc
+import os
 import re
+import signal
 import subprocess
 import sys
 import threading
@@ -696,3 +698,33 @@ async def test_transactions_work_under_gevent(shop: Shop) -> None:
     ran = await asyncio.to_thread(subprocess.run, words, capture_output=True, text=True, timeout=60)
     assert (ran.returncode, ran.stderr) == (0, "")
     assert shop.orders == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("frozen", ["backend", "server"])
+async def test_django_gives_up_a_prepare_on_a_frozen_server(shop: Shop, frozen: str) -> None:
+    postmaster = int(shop.one("SELECT pg_read_file('postmaster.pid')").split()[0])
+    stopped: list[int] = []
+
+    def order_and_freeze(timeout_s: float) -> None:
+        with shop.client.transaction(timeout_s=timeout_s) as tx, tx.enlist("shop", connection):
+            Order.objects.create(number=1)
+            if frozen == "server":
+                stopped.append(postmaster)
+            stopped.append(connection.connection.info.backend_pid)
+            for pid in stopped:
+                os.kill(pid, signal.SIGSTOP)
+
+    def view() -> None:
+        for timeout_s in (2, 20):  # on a slow machine, the first deadline may pass before the freeze
+            if not stopped:
+                with pytest.raises(TransactionAborted, match="timeout"):
+                    order_and_freeze(timeout_s)
+
+    try:
+        await asyncio.wait_for(in_thread(view), 45)
+    finally:
+        for pid in stopped:
+            os.kill(pid, signal.SIGCONT)
+    assert stopped
+    await asyncio.to_thread(shop.over)
+    assert shop.orders == []
