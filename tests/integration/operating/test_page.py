@@ -559,7 +559,7 @@ async def test_user_text_is_never_rendered_as_markup(
     await tab.run(f"location.hash = '#/tx/{gid}'")
     await tab.sees("Results")
     await tab.run(f"location.hash = {json.dumps('#/tx/' + MARKUP)}")
-    await tab.sees("All transactions")
+    await tab.sees(f"With “{MARKUP}”")  # text that is neither a gid nor a key leads to a search
     assert await tab.run("document.querySelectorAll('img').length") == 1, "the page's own sign"
     assert "taken" not in await tab.run("document.title")
     with pytest.raises(AssertionError, match="TrustedHTML"):
