@@ -40,7 +40,8 @@ _TABLES: Final = (
     " AND table_name NOT LIKE 'outlast!_%' ESCAPE '!' ORDER BY table_name"
 )
 _QUALIFIED_TARGET: Final = re.compile(
-    r"(?:\s|/\*.*?\*/|(?:--|#)[^\n]*\n)*+(?:INSERT|REPLACE|UPDATE|DELETE)\s+(?:(?:IGNORE|INTO|FROM)\s+)*"
+    r"(?:\s|/\*.*?\*/|(?:--|#)[^\n]*\n)*+(?:INSERT|REPLACE|UPDATE|DELETE)\s+"
+    r"(?:(?:LOW_PRIORITY|HIGH_PRIORITY|DELAYED|QUICK|IGNORE|INTO|FROM)\s+)*"
     r"(`[^`]+`|[\w$]+)\.(`[^`]+`|[\w$]+)",
     re.IGNORECASE | re.DOTALL,
 )

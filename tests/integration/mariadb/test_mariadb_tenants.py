@@ -92,19 +92,25 @@ async def test_a_schema_map_selects_the_tenants_database(bench, caplog):
     assert "branch.session()" not in caplog.text
 
 
-def moving(tenant, refund):
+def moving(tenant, refund, update="UPDATE"):
     """An operation that takes 1 from Ann at the tenant, and a compensation that returns `refund`."""
     moves = Operations()
 
     @moves.operation
     async def take(branch):
-        await branch.execute(f"UPDATE `{tenant}`.account SET balance = balance - 1 WHERE name = 'ann'")
+        await branch.execute(f"{update} `{tenant}`.account SET balance = balance - 1 WHERE name = 'ann'")
 
     @moves.undo("take")
     async def give_back(branch, done):
-        await branch.execute(f"UPDATE {tenant}.account SET balance = balance + %s WHERE name = 'ann'", (refund,))
+        await branch.execute(f"{update} {tenant}.account SET balance = balance + %s WHERE name = 'ann'", (refund,))
 
     return moves
+
+
+async def test_a_rehearsal_checks_the_table_of_a_statement_with_modifiers(bench):
+    moves = moving(bench.tenant, 2, "UPDATE LOW_PRIORITY IGNORE")
+    with pytest.warns(UserWarning, match=f"{bench.tenant}.account: balance is 101 and should be 100"):
+        await asyncio.to_thread(rehearse, bench.dsn, moves, {"op": "take"})
 
 
 async def test_a_rehearsal_reports_changes_that_are_left_in_a_tenants_database(bench):
