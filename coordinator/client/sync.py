@@ -237,7 +237,8 @@ class SyncClient:
     def transaction(self, *, wait: Until = "ended", **settings: Any) -> AbstractContextManager[SyncTransaction]:
         """Like `Client.transaction`, for synchronous connections: `with client.transaction() as tx`.
 
-        By default, the block exits once the commit is visible to the next request, or when `patience_s` has passed.
+        By default, the block exits once the commit is visible to the next request. It stops waiting `patience_s`
+        seconds after the deadline.
         """
         worker = self._working()
         return block(partial(self._wait_for, worker), worker.client.transaction(wait=wait, **settings))

@@ -36,14 +36,17 @@ class SqlAlchemy:
     Raises ValueError for a session that cannot participate.
     """
 
+    goes_on = True
+    """The application's next query, through this session or another, must see the commit."""
+
     def __init__(self, source: Any, source_of: Callable[..., Any], **options: Any) -> None:
         self._source_of = source_of
         self._options = options
-        self.goes_on = isinstance(source, AsyncSession | async_scoped_session)
+        is_borrowed = isinstance(source, AsyncSession | async_scoped_session)
         if isinstance(source, AsyncEngine):
             source = async_sessionmaker(source, expire_on_commit=False)
         self.connection: AsyncSession = source if isinstance(source, AsyncSession) else source()
-        self._joined = JoinedSession(self.connection.sync_session, is_borrowed=self.goes_on, maker="async_sessionmaker")
+        self._joined = JoinedSession(self.connection.sync_session, is_borrowed=is_borrowed, maker="async_sessionmaker")
         self._engine = self._joined.engine
         self._async_binds: dict[Any, Any] = getattr(self.connection, "_translate_binds", {})
         """From SQLAlchemy 2.1 on, `AsyncSession.bind` raises unless it finds the session's connection here."""

@@ -117,6 +117,14 @@ async def test_a_missing_await_of_commit_aborts_only_if_work_is_lost(
     assert await bank.balance("ann") == 90
 
 
+@pytest.mark.parametrize("source_for", [lambda engine: engine, async_sessionmaker], ids=["engine", "sessionmaker"])
+async def test_the_commit_is_visible_when_the_block_ends(bank, client, engine, source_for):
+    async with client.transaction() as tx, tx.enlist("bank", source_for(engine)) as session:
+        (await session.get_one(Account, "ann")).balance -= 10
+    assert tx.result.ended
+    assert await bank.balance("ann") == 90
+
+
 async def test_a_requests_session_stays_usable_afterwards(bank: Bank, client: Client, engine: AsyncEngine) -> None:
     async with async_sessionmaker(engine)() as session:
         ann = await session.get_one(Account, "ann")
