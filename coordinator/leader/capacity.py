@@ -17,7 +17,7 @@ class Overloaded(TooMany):
     def __init__(self, participant: str, retry_after_s: float, problem: str | None = None) -> None:
         what = "cannot keep up with the load" if problem is None else f"has a backlog, and {problem}"
         super().__init__(
-            f"participant {participant} {what}; no transaction was started, so retry in {retry_after_s:.1f} s",
+            f"participant {participant} {what}; retry in {retry_after_s:.1f} s",
             code="participant_backlog",
             retry_after_s=retry_after_s,
         )
@@ -131,6 +131,6 @@ class Capacity:
         and_problem = f", and {problem}" if (problem := self._problem_of(name)) else ""
         return TooMany(
             f"participant {name} has {self._limits.max_owed_per_participant} unanswered messages "
-            f"(max_owed_per_participant){and_problem}; no transaction was started, so retry later",
+            f"(max_owed_per_participant){and_problem}; retry later",
             code="participant_backlog",
         )

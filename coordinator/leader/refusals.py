@@ -240,7 +240,7 @@ def branch_too_alike(gid: str, name: str, other: str) -> Conflict:
 def unknown_participant(name: str) -> Unprocessable:
     """The participant is not registered."""
     return Unprocessable(
-        f"participant {name!r} is not registered; no transaction was started. "
+        f"participant {name!r} is not registered, so the request was rejected. "
         f"Register it with PUT /v1/participants/{name}, or with `outlast participants register`",
         code="unknown_participant",
     )

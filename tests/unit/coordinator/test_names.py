@@ -134,7 +134,7 @@ async def test_every_route_quotes_an_invalid_name_with_the_reason(shop: RunningN
 
 async def test_an_unregistered_participant_is_named_in_the_error(shop: RunningNode) -> None:
     says = (
-        "participant 'inventroy' is not registered; no transaction was started. "
+        "participant 'inventroy' is not registered, so the request was rejected. "
         "Register it with PUT /v1/participants/inventroy"
     )
     refused(await shop.submit("inventroy"), 422, "unknown_participant", says)
