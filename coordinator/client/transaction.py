@@ -163,6 +163,8 @@ class ApplicationTransaction:
         """The branches that were in use when the transaction aborted. Their own blocks release them."""
         self._has_late_branch = False
         """A task has tried to enlist a branch after the block exited."""
+        self._unaccepted: str | None = None
+        """A branch whose `enlist` request was still unanswered, or being retried, when the time ran out."""
         self._failure: BaseException | None = None
         """The first exception that left a block of `enlist`."""
         self._unsettled: list[Any] = []
@@ -357,15 +359,30 @@ class ApplicationTransaction:
         """Whether the request that began the transaction has announced this branch, so that `enlist` needs none."""
         return branch == participant and branch in self.result.named
 
-    async def _open(self, name: str, participant: str, source: Any, options: dict[str, Any]) -> OpenBranch:
+    async def _announce(self, name: str, participant: str) -> None:
+        """Asks the cluster to add the branch. The client retries for as long as the participant has a backlog."""
+        was_in_time = self.left_s > 0
         try:
-            if not self.is_announced(participant, name):
-                self._known = await self._client.enlist(self.gid, participant, branch=name)
+            self._known = await self._client.enlist(self.gid, participant, branch=name)
+        except asyncio.CancelledError:
+            if was_in_time:
+                self._unaccepted = name
+            raise
         except Conflict as error:
             if error.code != "not_active":
                 raise
             self._known = await self._client.get(self.gid)
-            raise (TransactionAborted(self._known) if self._known.aborted else error) from None
+            if not self._known.aborted:
+                raise
+            if was_in_time and not self.left_s and (self._known.reason or "").startswith("timeout"):
+                # The cluster's own reason would blame the application for being slow.
+                self._unaccepted = name
+                self._known = replace(self._known, reason=self._too_late)
+            raise TransactionAborted(self._known) from None
+
+    async def _open(self, name: str, participant: str, source: Any, options: dict[str, Any]) -> OpenBranch:
+        if not self.is_announced(participant, name):
+            await self._announce(name, participant)
         # An earlier attempt whose response was lost may have enlisted the branch long ago.
         self.result.raise_for_abort()
         opened = await self._begin(name, source, options)
@@ -423,7 +440,13 @@ class ApplicationTransaction:
 
     @property
     def _too_late(self) -> str:
-        return f"timeout: not done within {self._timeout_s:g} s"
+        reason = f"timeout: not done within {self._timeout_s:g} s"
+        if self._unaccepted is None:
+            return reason
+        return (
+            f"{reason}: the cluster had not yet accepted branch {self._unaccepted}. The branch's participant may have "
+            "a backlog, or the cluster may be unavailable; run `outlast doctor`"
+        )
 
     async def _commit(self) -> None:
         loop = asyncio.get_running_loop()

@@ -20,9 +20,10 @@ from outlast.coordinator.client import (
     Unavailable,
 )
 from outlast.coordinator.client.transaction import ApplicationTransaction
+from outlast.coordinator.config import Limits
 from outlast.coordinator.protocol.transaction import State
 from outlast.participants.server import Participant
-from tests.support.nodes import RunningNode, expire
+from tests.support.nodes import RunningNode, configs, expire, running
 from tests.support.participants import ScriptedParticipant, hang, on, refusing
 from tests.support.stalls import despite_stalls
 from tests.support.waiting import eventually
@@ -291,6 +292,7 @@ async def test_work_that_outlasts_the_deadline_is_cut_off(client: Client, node: 
             expire_block(tx)
             await asyncio.Event().wait()
     assert isinstance(caught.value.__cause__, TimeoutError)
+    assert "accepted" not in str(caught.value)
     assert caught.value.retryable
     assert orders.done == ["begin", "close"]
     await ended(node)
@@ -307,6 +309,32 @@ async def test_work_that_does_not_heed_the_deadline_is_not_prepared(client: Clie
             with suppress(asyncio.CancelledError):
                 await asyncio.Event().wait()
     assert orders.done == ["begin", "close"]
+
+
+@pytest.mark.parametrize("noticed_by", ["client", "cluster"])
+async def test_a_timeout_names_the_branch_that_a_backlog_kept_out(scripted, noticed_by):
+    scripted.rule = on("commit", hang)
+    async with running(configs(limits=Limits(max_owed_per_participant=1))[0]) as node, Client([node.url]) as client:
+        await node.register("orders", scripted.url)
+        assert (await node.submit("orders")).json["decision"] == "commit"
+        tx, orders = client.transaction(timeout_s=60), Source()
+
+        async def work():
+            async with tx, tx.enlist("orders", orders):
+                pass
+
+        working = asyncio.create_task(work())
+        await eventually(lambda: client.retries.put_off)
+        if noticed_by == "client":
+            expire_block(tx)
+        else:  # as with SyncClient, which cannot cancel the block
+            tx._expires_s = asyncio.get_running_loop().time()
+            expire(node, tx.gid)
+        with pytest.raises(TransactionAborted, match="within 60 s: the cluster had not yet accepted branch orders"):
+            await working
+        assert tx.result.aborted
+        assert tx.result.retryable
+        assert orders.done == []
 
 
 async def test_enlist_after_an_abort_raises(client: Client) -> None:
