@@ -26,6 +26,7 @@ _RUNNING: Final = 1
 
 _CANCEL_BY_NAME: Final = (
     "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND application_name = %s"
+    " AND pid <> pg_backend_pid()"  # the second connection copies the parameters of the first
 )
 
 

@@ -133,7 +133,9 @@ def test_a_statement_that_a_signal_handler_interrupts_is_cancelled(admin, holder
     ("user", "option", "is_cancelled"),
     [("delegate", "SET role TO pg_read_all_data", True), ("limited", "CONNECTION LIMIT 1", False)],
 )
-def test_a_second_connection_cancels_or_else_the_first_is_closed(dsn, holder, monkeypatch, user, option, is_cancelled):
+def test_a_second_connection_cancels_or_else_the_first_is_closed(
+    dsn, holder, monkeypatch, caplog, user, option, is_cancelled
+):
     monkeypatch.setattr(psycopg.capabilities, "has_cancel_safe", lambda: False)
     holder.execute(f"CREATE USER {user} IN ROLE pg_read_all_data; ALTER USER {user} {option}")
     with closing(psycopg.connect(dsn, user=user, application_name=user)) as connection:
@@ -142,6 +144,7 @@ def test_a_second_connection_cancels_or_else_the_first_is_closed(dsn, holder, mo
             run_blocked(connection, holder, cancellation, cancellation.request)
         assert isinstance(raised.value, psycopg.errors.QueryCanceled) == is_cancelled
         assert connection.closed != is_cancelled
+    assert ("could not cancel" in caplog.text) != is_cancelled
 
 
 def test_sync_enlist_stops_waiting_for_the_cluster_after_the_deadline(url, admin, monkeypatch):
