@@ -74,7 +74,10 @@ def standby_away(where: str, waiting: tuple[int, float], todo: str) -> Iterable[
     commits, age_s = waiting
     if age_s > _STANDBY_AWAY_S:
         subject = "1 commit has" if commits == 1 else f"{commits} commits have"
-        what = f"{subject} waited up to {age_s:.0f} s for a standby, so every branch is blocked"
+        what = (
+            f"{subject} waited up to {age_s:.0f} s for a standby, so every branch is blocked; the problem may have "
+            "begun earlier"
+        )
         yield finding(where, Severity.CRITICAL, "standby_away", what, todo)
 
 

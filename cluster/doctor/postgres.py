@@ -64,8 +64,12 @@ _STANDBYS_SQL: Final = """
 SELECT count(*)::int8 AS commits, coalesce(max(extract(epoch FROM clock_timestamp() - query_start)), 0)::float8 AS age_s
   FROM pg_stat_activity WHERE wait_event = 'SyncRep'
 """
-_VISIBILITY_SQL: Final = """
-SELECT NOT pg_has_role('pg_read_all_stats', 'USAGE'), (SELECT count(*) FROM pg_stat_replication)
+_HIDDEN_SQL: Final = "SELECT NOT pg_has_role('pg_read_all_stats', 'USAGE')"
+# A user without pg_read_all_stats sees every standby with a null sync_state, so each of them may be synchronous.
+_LACKS_STANDBY_SQL: Final = """
+SELECT current_setting('synchronous_standby_names') <> '' AND current_setting('max_wal_senders') <> '0'
+   AND NOT pg_is_in_recovery()
+   AND NOT EXISTS (SELECT FROM pg_stat_replication WHERE sync_state IS DISTINCT FROM 'async')
 """
 _STEPS_SQL: Final = """
 SELECT format('%I.outlast_step', n.nspname) FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
@@ -123,7 +127,7 @@ class PostgresFacts:
 
     unreplicated: the number of commits that wait for a synchronous standby, and the longest wait.
     sessions_hidden: the user may not see what other users' sessions wait for, so `unreplicated` omits them.
-    standbys: the number of replication connections, which every user can see.
+    lacks_standby: commits need a synchronous standby, but none is connected.
     trouble: the reason why the server could not be inspected.
     divergence: describes the hosts of the DSN that accept writes on different timelines, if there are any.
     steps_kept: by cluster, the number of step records unchanged for an hour, in the tables that the user may read.
@@ -136,7 +140,7 @@ class PostgresFacts:
     waiters: Sequence[Waiter] = ()
     unreplicated: tuple[int, float] = (0, 0.0)
     sessions_hidden: bool = False
-    standbys: int = 0
+    lacks_standby: bool = False
     steps_kept: Counter[str] = field(default_factory=Counter)
     has_several_hosts: bool = False
     divergence: str | None = None
@@ -194,7 +198,8 @@ async def _read(connection: Any, facts: PostgresFacts) -> None:
         ]
         commits, age_s = await connection.fetchrow(_STANDBYS_SQL)
         facts.unreplicated = commits, age_s
-        facts.sessions_hidden, facts.standbys = await connection.fetchrow(_VISIBILITY_SQL)
+        facts.sessions_hidden = await connection.fetchval(_HIDDEN_SQL)
+        facts.lacks_standby = await connection.fetchval(_LACKS_STANDBY_SQL)
         for (table,) in await connection.fetch(_STEPS_SQL):
             old = f"SELECT cluster, count(*) FROM {table} WHERE changed_at < now() - interval '1 hour' GROUP BY cluster"  # noqa: S608  # quoted
             facts.steps_kept.update(dict(await connection.fetch(old)))
@@ -256,20 +261,6 @@ def judge(
             )
     report.findings += _settings(facts)
     report.findings += _failover(facts)
-    _note_hidden_sessions(facts, report)
-
-
-def _note_hidden_sessions(facts: PostgresFacts, report: Report) -> None:
-    """Report if `standby_away` could not be checked. That affects the exit status only if no standby is connected."""
-    shown = facts.settings
-    if not facts.sessions_hidden or not shown["synchronous_standby_names"] or shown["transaction_read_only"] == "on":
-        return
-    what = "the doctor cannot see whether other users' commits are waiting for a standby"
-    todo = "GRANT pg_read_all_stats to the doctor's database user"
-    if facts.standbys:
-        report.findings.append(finding(facts.where, Severity.INFO, "sessions_hidden", what, todo))
-    else:
-        report.note(facts.where, f"synchronous_standby_names is set but no standby is connected, and {what}; {todo}")
 
 
 def _status(held: Prepared, cluster: str | None, known: Mapping[str, TransactionStatus]) -> TransactionStatus:
@@ -354,12 +345,7 @@ def _settings(facts: PostgresFacts) -> Iterable[Finding]:
             "that prepares its own branches does not",
             f"ALTER SYSTEM SET synchronous_commit = on; {reload}",
         )
-    yield from standby_away(
-        facts.where,
-        facts.unreplicated,
-        f"make sure that a standby in synchronous_standby_names ({shown.get('synchronous_standby_names')}) is "
-        "connected (pg_stat_replication), or remove it from that list",
-    )
+    yield from _standbys(facts)
     if shown["transaction_read_only"] == "on" and used:
         yield only_reads(facts.where)
     elif shown["transaction_read_only"] == "on":
@@ -369,6 +355,24 @@ def _settings(facts: PostgresFacts) -> Iterable[Finding]:
             "this server is read-only, probably a standby, so it does not show the primary's prepared branches",
             "inspect the primary",
         )
+
+
+def _standbys(facts: PostgresFacts) -> Iterable[Finding]:
+    about = partial(finding, facts.where)
+    names = facts.settings.get("synchronous_standby_names")
+    todo = (
+        f"make sure that a standby in synchronous_standby_names ({names}) is connected (pg_stat_replication), or "
+        "remove it from that list"
+    )
+    if facts.lacks_standby:
+        # Clients cancel their commits at the deadline, so an outage may have no waiting commit to show for it.
+        what = "no synchronous standby is connected, so every branch is blocked"
+        yield about(Severity.CRITICAL, "standby_away", what, todo)
+    elif stalled := list(standby_away(facts.where, facts.unreplicated, todo)):
+        yield from stalled
+    elif facts.sessions_hidden and names and facts.settings["transaction_read_only"] != "on":
+        what = "the doctor cannot see whether other users' commits are waiting for a standby"
+        yield about(Severity.INFO, "sessions_hidden", what, "GRANT pg_read_all_stats to the doctor's database user")
 
 
 def _failover(facts: PostgresFacts) -> Iterable[Finding]:

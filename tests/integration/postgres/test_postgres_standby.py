@@ -300,16 +300,42 @@ async def test_the_doctor_names_the_grant_that_it_needs_to_see_waiting_commits(p
     assert (report.status, [each.code for each in report.findings]) == (Status.WELL, ["sessions_hidden"])
     assert "GRANT pg_read_all_stats" in report.findings[0].todo
 
-    async def skipped_checks():
-        return (await examine("plain")).unseen
 
+async def doctor_codes(dsn):
+    report = Report()
+    judge(await look("db", dsn), report, cluster=None, known={}, limit_s=60)
+    assert not report.unseen
+    return [each.code for each in report.findings]
+
+
+async def until_doctor_reports(codes, dsn):
+    async def is_reported():
+        return await doctor_codes(dsn) == codes
+
+    await eventually(is_reported, f"the doctor reports {codes}")
+
+
+async def test_the_doctor_reports_a_missing_standby_before_any_commit_waits_for_it(pair):
+    await pair.primary.single("CREATE USER unprivileged")
     await pair.standby.kill()
     try:
-        (skipped,) = await eventually(skipped_checks, "the standby is disconnected")
+        for user in ("outlast", "unprivileged"):
+            await until_doctor_reports(["standby_away"], pair.primary.dsn(user=user))
     finally:
         await pair.standby.start()
         await pair.until_followed()
-    assert "GRANT pg_read_all_stats" in skipped.why
+    assert await doctor_codes(pair.primary.dsn()) == []
+
+
+async def test_the_doctor_does_not_mistake_an_asynchronous_standby_for_the_synchronous_one():
+    pair = Pair()
+    try:
+        await pair.start()
+        await pair.primary.single("ALTER SYSTEM SET synchronous_standby_names = 'another'")
+        await pair.primary.single("SELECT pg_reload_conf()")
+        await until_doctor_reports(["standby_away"], pair.primary.dsn())
+    finally:
+        await pair.stop()
 
 
 async def test_connections_go_to_the_primary_only(pair, caplog):
