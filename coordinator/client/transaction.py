@@ -64,6 +64,9 @@ DATABASE_GRACE_S: Final = 1.0
 """How long after the deadline a database ends a branch. A live process cancels first, which saves its connection.
 """
 
+_NOTABLE_WAIT: Final = 0.1
+"""The share of the timeout that an `enlist` request must have used up to be named as the cause of a timeout."""
+
 _CAUSE_LIMIT: Final = 500
 """How many characters of a database's error an abort reason quotes. The fix is usually at the end of the message."""
 
@@ -164,7 +167,7 @@ class ApplicationTransaction:
         self._has_late_branch = False
         """A task has tried to enlist a branch after the block exited."""
         self._unaccepted: str | None = None
-        """A branch whose `enlist` request was still unanswered, or being retried, when the time ran out."""
+        """A branch whose `enlist` request had been waiting for a notable time when the deadline passed."""
         self._failure: BaseException | None = None
         """The first exception that left a block of `enlist`."""
         self._unsettled: list[Any] = []
@@ -361,11 +364,11 @@ class ApplicationTransaction:
 
     async def _announce(self, name: str, participant: str) -> None:
         """Asks the cluster to add the branch. The client retries for as long as the participant has a backlog."""
-        was_in_time = self.left_s > 0
+        is_early = self.left_s >= _NOTABLE_WAIT * self._timeout_s
         try:
             self._known = await self._client.enlist(self.gid, participant, branch=name)
         except asyncio.CancelledError:
-            if was_in_time:
+            if is_early and self._has_expired:
                 self._unaccepted = name
             raise
         except Conflict as error:
@@ -374,7 +377,7 @@ class ApplicationTransaction:
             self._known = await self._client.get(self.gid)
             if not self._known.aborted:
                 raise
-            if was_in_time and not self.left_s and (self._known.reason or "").startswith("timeout"):
+            if is_early and self._has_expired and (self._known.reason or "").startswith("timeout"):
                 # The cluster's own reason would blame the application for being slow.
                 self._unaccepted = name
                 self._known = replace(self._known, reason=self._too_late)
@@ -437,6 +440,11 @@ class ApplicationTransaction:
             f"{self.gid} is aborted because its block exited while a branch was still in use: inside the block, await "
             "every task that calls tx.enlist"
         )
+
+    @property
+    def _has_expired(self) -> bool:
+        # The event loop can fire the deadline's timer a moment before its clock reaches the deadline.
+        return not self.left_s or (self._deadline is not None and self._deadline.expired())
 
     @property
     def _too_late(self) -> str:

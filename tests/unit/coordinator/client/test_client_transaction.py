@@ -337,6 +337,36 @@ async def test_a_timeout_names_the_branch_that_a_backlog_kept_out(scripted, noti
         assert orders.done == []
 
 
+@pytest.mark.parametrize("culprit", ["slow work before enlist", "slow work after a cancelled enlist"])
+async def test_a_timeout_does_not_blame_the_cluster_for_a_slow_application(client, monkeypatch, culprit):
+    asked = asyncio.Event()
+
+    async def unanswered(*_, **__):
+        asked.set()
+        await asyncio.Event().wait()
+
+    async def enlist(tx):
+        async with tx.enlist("orders", Source()):
+            pass
+
+    async def work():
+        async with client.transaction(timeout_s=60) as tx:
+            if culprit == "slow work before enlist":
+                expire_block(tx)
+                await enlist(tx)
+            enlisting = asyncio.create_task(enlist(tx))
+            await asked.wait()
+            enlisting.cancel()
+            await asyncio.wait([enlisting])
+            expire_block(tx)
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(client, "enlist", unanswered)
+    with pytest.raises(TransactionAborted, match="timeout: not done within 60 s") as caught:
+        await work()
+    assert "accepted" not in str(caught.value)
+
+
 async def test_enlist_after_an_abort_raises(client: Client) -> None:
     stock = Source()
     with pytest.raises(TransactionAborted, match="requested by a client"):
