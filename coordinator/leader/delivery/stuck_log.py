@@ -43,5 +43,5 @@ class StuckLog:
             participant,
             kind,
             f"participant {participant}: {what} {message.branch} of {message.gid} is stuck: {one_line(why)}; "
-            "run `outlast tx list --state stuck` to see all stuck sagas",
+            f"run `outlast tx show {message.gid}` for details, or `outlast tx list --state stuck` for all stuck sagas",
         )

@@ -488,6 +488,7 @@ async def test_stuck_steps_are_logged_once_per_minute(
         (line,) = await logged_after_more_failures()
         assert line.startswith(tuple(f"participant shop: step r of {gid} is stuck: " for gid in gids))
         assert ("out of paper" in line) != is_down
+        assert any(f"`outlast tx show {gid}`" in line for gid in gids)
         clock.pass_s(61)
         _, line = await logged_after_more_failures()
         assert "similar messages were suppressed" in line
