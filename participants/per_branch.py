@@ -34,9 +34,9 @@ and `prepare` is not called again. Different branches run concurrently, but the 
 `commit` or `abort` declares two more parameters, it also receives the payload and the result of `prepare`; each is None
 if unknown. If those parameters have defaults, name them `payload` and `done`.
 
-The payload that made `prepare` fail may make its cleanup fail too. The cleanup is then repeated with None as the
-payload, and an alarm is logged. This happens at once if the exception suggests invalid input, and otherwise after the
-cleanup has been failing for an hour in this process.
+The payload that made `prepare` fail may make its cleanup fail too. Once the transaction has aborted, the cleanup is
+then repeated with None as the payload, and an alarm is logged. This happens at once if the exception suggests invalid
+input, and otherwise after the cleanup has been failing for an hour in this process.
 
 For saga steps, write `do` and `undo`, instead of those three methods or in addition. Steps suit services without
 transactions, because the work takes effect immediately. One record is written before `do` is called, to say that the
