@@ -3,6 +3,7 @@
 event           the limits of an event, and how a branch publishes one
 outbox          the interface to the event tables of one database
 relay           delivers events from the tables to their subscribers
+pacing          how often the relay may query the database
 payload         how an event travels in a saga step
 aliases         the Pydantic aliases of a handler's parameters
 batches         how several events share one saga

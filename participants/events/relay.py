@@ -42,6 +42,7 @@ from .conflicts import Conflicts
 from .event import DELIVERED, is_key
 from .first_cluster import Listing, nodes_of_first_cluster
 from .outbox import Census, Count, Outbox, Waiting
+from .pacing import Pacing
 from .payload import payload_of
 from .subscribers import Subscribers
 from .wrong_database import WrongDatabase
@@ -68,7 +69,7 @@ _LATEST_S: Final = 0.5
 _SHARE: Final = 0.05
 """The pause before the next poll, as a fraction of the idle time. Also the fraction of all time spent on full scans."""
 _REST: Final = 4.0
-"""The minimum pause after a query for published events, as a multiple of the query's duration."""
+"""The pause after a query for published events, as a multiple of the query's usual duration."""
 _PUBLISHES_S: Final = 60.0
 """If a service has published nothing for this long, its other work no longer triggers a poll."""
 _ASK_AGAIN_S: Final = 60.0
@@ -140,7 +141,8 @@ class Relay:
         self._ways: defaultdict[str, _Subscriber] = defaultdict(_Subscriber)
         self._newest = 0
         """The highest number of a copy that this relay has made."""
-        self._look_at_all_s = self._move_at_s = self._happened_s = 0.0
+        self._scans, self._moves = Pacing(1 / _SHARE, _LATEST_S), Pacing(_REST)
+        self._happened_s = 0.0
         self._found_s = -inf
         self._waited_s = 0.0
         """How long the current poll has waited for the cluster. That time puts no load on the database."""
@@ -178,7 +180,7 @@ class Relay:
 
     def poll_now(self) -> None:
         """Triggers a full scan without the usual pause."""
-        self._look_at_all_s = self._move_at_s = 0.0
+        self._scans.due_s = self._moves.due_s = 0.0
         self._wake.set()
 
     def take(self, message: Request) -> asyncio.Future[Answer | None] | None:
@@ -271,17 +273,17 @@ class Relay:
     async def _look(self) -> str | None:
         loop = asyncio.get_running_loop()
         began_s, self._waited_s = loop.time(), 0.0
-        at_all = began_s >= self._look_at_all_s
+        at_all = began_s >= self._scans.due_s
         if at_all and (why := await self._take_stock()) is not None:
             return why
-        if self._listeners and loop.time() >= self._move_at_s:
+        if self._listeners and loop.time() >= self._moves.due_s:
             await self._move()
         for listener, way in list(self._ways.items()):
             if way.news and listener in self._registered:
                 await self._begin(listener, way)
         if at_all:
             now_s = loop.time()
-            self._look_at_all_s = now_s + max(_LATEST_S, (now_s - began_s - self._waited_s) / _SHARE)
+            self._scans.ran(now_s - began_s - self._waited_s, now_s)
         return None
 
     async def _take_stock(self) -> str | None:
@@ -402,7 +404,7 @@ class Relay:
         topics = self._listeners
         found = await self._outbox.published(topics, MOVED_AT_ONCE)
         # A long-prepared branch keeps the database from purging deleted rows, and every poll scans them again.
-        self._move_at_s = loop.time() + _REST * (loop.time() - began_s)
+        self._moves.ran(loop.time() - began_s, loop.time())
         if not found:
             return
         self._happened_s = self._found_s = asyncio.get_running_loop().time()

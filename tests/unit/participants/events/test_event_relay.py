@@ -14,6 +14,7 @@ from outlast.coordinator.client import Client
 from outlast.coordinator.config import Limits, NodeConfig
 from outlast.participants.events.conflicts import BLOCKED_S
 from outlast.participants.events.outbox import Waiting
+from outlast.participants.events.pacing import LONGEST_PAUSE_S
 from outlast.participants.events.relay import DELIVERED, UNHEARD_S
 from tests.support.virtual_events import MemoryOutbox, Orders, Row, World, disturbed, play
 from tests.support.waiting import eventually
@@ -64,6 +65,45 @@ def test_waiting_for_the_cluster_does_not_postpone_the_next_full_scan(monkeypatc
         await world.register("one", "stock", "placed")
         await asyncio.sleep(5)
         assert world.stock.told
+
+    play(main)
+
+
+@pytest.mark.parametrize("has_published", [False, True])
+def test_one_stalled_query_does_not_delay_later_events(has_published: bool) -> None:
+    """On SQLite, the relay's queries wait for the running operation."""
+
+    async def main(world: World) -> None:
+        outbox = world.orders.outbox
+        await world.services("one")
+        await world.register("one", "stock", "placed")
+        if has_published:
+            await world.delivered(outbox.publish())
+        for queries_before in range(4):  # so that each kind of query is stalled once
+            durations_s = [10.0] + [0.0] * queries_before
+            outbox.takes_s = lambda left=durations_s: left.pop() if left else 0.0
+            await asyncio.sleep(13)
+            assert not durations_s
+            number = outbox.publish()
+            await asyncio.sleep(1.5)
+            assert number in world.stock.told.values()
+
+    play(main)
+
+
+@pytest.mark.parametrize(("duration_s", "interval_s"), [(0.25, 5.25), (10.0, 10.0 + LONGEST_PAUSE_S)])
+def test_full_scans_that_are_always_slow_are_spaced_out(duration_s: float, interval_s: float) -> None:
+    async def main(world: World) -> None:
+        times_s = []
+
+        def takes_s() -> float:
+            times_s.append(asyncio.get_running_loop().time())
+            return duration_s
+
+        world.orders.outbox.takes_s = takes_s
+        await world.services("one")
+        await asyncio.sleep(150)
+        assert interval_s <= times_s[-1] - times_s[-2] < interval_s + 1
 
     play(main)
 
