@@ -36,6 +36,11 @@ _LOST_BY_OVERLAP: Final = (
     "rolled back a {name}() block, which also undid the writes or locks of another task or thread: do not use the"
     " branch elsewhere while the block is open. If that task works for the block, create the task inside the block"
 )
+_LOST_COMMIT: Final = (
+    "rolled back a session after a nested branch.session() had committed, which also undid that commit: commit the"
+    " outer session before it can fail, or end its block before you open the other one. To undo a nested commit on"
+    " purpose, use branch.transaction() (PostgreSQL and SQLite)"
+)
 
 
 def report_losses(call: RunningCall) -> None:
@@ -136,6 +141,21 @@ class RollbackGuard:
         """
         if (call := call_of(self._branch)) is not None and not _is_cleanup():
             call.history.add(Writes(call.history.position if before is None else before - 1, None, False, loss))
+
+    def note_commit(self, position: int) -> None:
+        """Records that the function has committed the block's session, whose savepoint was at `position`."""
+        if (call := call_of(self._branch)) is not None:
+            call.history.commit(position)
+
+    def would_undo_commit(self, position: int) -> bool:
+        """Whether a rollback to `position` would undo the commit of a session in a nested block."""
+        call = call_of(self._branch)
+        return call is not None and not _is_cleanup() and call.history.has_committed_writes(position)
+
+    def note_undone_commit(self, position: int) -> None:
+        """Causes an alarm about such a rollback. Another session's rollback does not cancel the alarm."""
+        if (call := call_of(self._branch)) is not None:
+            call.history.add(Writes(position - 1, None, False, _LOST_COMMIT, is_committed=True))
 
     def note_savepoint(self) -> int:
         """Records a savepoint that the block has just set, and returns its position."""

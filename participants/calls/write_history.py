@@ -6,6 +6,7 @@ A *block* is one `branch.transaction()` or `branch.session()`. See `rollbacks` f
 import math
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Final, NamedTuple, TypeAlias
 from weakref import WeakSet
 
@@ -40,6 +41,7 @@ class Writes(NamedTuple):
     is_certain: False if they may be no writes at all, or if their rollback may have been intended.
     loss: describes the rollback that has undone them, if the function may expect to keep them.
     is_event: they only publish events.
+    is_committed: the function has called `session.commit()` to keep them.
     """
 
     position: int
@@ -47,6 +49,7 @@ class Writes(NamedTuple):
     is_certain: bool
     loss: str | None = None
     is_event: bool = False
+    is_committed: bool = False
 
 
 class WriteHistory:
@@ -99,6 +102,21 @@ class WriteHistory:
         """The writes since a position that have not been undone."""
         self.settle()
         return [each for each in self._writes if each.position >= position and each.loss is None]
+
+    def commit(self, position: int) -> None:
+        """Records that the function expects to keep its writes since the savepoint at `position`."""
+        self.settle()
+        for index in reversed(range(len(self._writes))):
+            writes = self._writes[index]
+            if writes.position < position:
+                break
+            if writes.is_certain and writes.loss is None:
+                self._writes[index] = writes._replace(is_committed=True)
+
+    def has_committed_writes(self, position: int) -> bool:
+        """Whether any writes since a position were committed, including those that a rollback has lost."""
+        recent = takewhile(lambda each: each.position >= position, reversed(self._writes))
+        return any(each.is_committed for each in recent)
 
     def roll_back(self, position: int) -> list[Writes]:
         """Removes and returns the writes since the savepoint at `position`."""

@@ -80,7 +80,11 @@ class _GuardedSavepoints:
         savepoint, position = guarded
         await self._guard.wait_to_use_branch()
         undo, keep = partial(self._savepoints.roll_back, savepoint), partial(self._savepoints.release, savepoint)
+        # An ordinary session has a connection of its own, so code that was written for one expects its commit to last.
+        undoes_commit = self._guard.would_undo_commit(position)
         await self._guard.roll_back(position, undo, keep)
+        if undoes_commit:
+            self._guard.note_undone_commit(position)
 
     async def undo_queries(self, guarded: tuple[Any, int]) -> None:
         savepoint, _ = guarded
@@ -164,6 +168,8 @@ class SessionBlock:
         if self._start is not None:
             self._forget_inner()
             await self._savepoints.release(self._start)
+            if not self.ending:
+                self.guard.note_commit(self._start[1])
             self.settled, self.commit_skipped, self.second_session_committed = True, False, False
             self.commits += 1
             self.lost_by_close = None  # a subclass may commit in its close()

@@ -281,6 +281,132 @@ async def test_a_second_session_causes_a_warning_and_its_lost_commit_an_alarm(be
     assert ("may have lost work" in caplog.text) == fails
 
 
+LOST_COMMIT = "after a nested branch.session() had committed"
+
+
+def pay_in_own_session(branch):
+    with branch.session() as session:
+        pay(session)
+        session.commit()
+
+
+def roll_back_after_helper(branch, session):
+    pay_in_own_session(branch)
+    session.rollback()
+
+
+def fail_after_helper(branch, session):
+    pay_in_own_session(branch)
+    raise KeyError
+
+
+def fail_to_flush_after_helper(branch, session):
+    pay_in_own_session(branch)
+    session.add(Account(name="bob", balance=1))
+    try:
+        session.commit()
+    except IntegrityError:
+        session.rollback()
+
+
+def fail_in_explicit_transaction(branch, session):
+    with session.begin():
+        fail_after_helper(branch, session)
+
+
+def fail_in_nested_transaction(branch, session):
+    with suppress(KeyError), session.begin_nested():
+        fail_after_helper(branch, session)
+
+
+def fail_in_a_third_session(branch, _session):
+    with branch.session() as session:
+        fail_after_helper(branch, session)
+
+
+@on("sqlite", "postgres")
+@pytest.mark.parametrize(
+    "habit",
+    [
+        roll_back_after_helper,
+        fail_after_helper,
+        fail_to_flush_after_helper,
+        fail_in_explicit_transaction,
+        fail_in_nested_transaction,
+        fail_in_a_third_session,
+    ],
+)
+async def test_a_rollback_that_undoes_the_commit_of_a_nested_session_raises_an_alarm(bench, caplog, habit):
+    """With a connection of its own, the helper's commit would survive."""
+
+    def work(branch):
+        with suppress(KeyError), branch.session() as session:
+            habit(branch, session)
+
+    assert await committed(bench, work) == (0, 0)
+    assert "ALARM" in caplog.text
+    assert LOST_COMMIT in caplog.text
+
+
+@on("postgres", "mariadb")
+async def test_the_lost_commit_of_a_nested_async_session_raises_an_alarm(bench, caplog):
+    async def work(branch):
+        async with branch.session() as outer:
+            async with branch.session() as inner:
+                branch.publish("paid", "ann", {})
+                await inner.commit()
+            await outer.rollback()
+
+    assert await committed(bench, work) == (0, 0)
+    assert LOST_COMMIT in caplog.text
+
+
+def commit_after_helper(branch, session):
+    pay_in_own_session(branch)
+    session.commit()
+    pay(session)
+    session.rollback()
+
+
+def roll_back_after_reading_helper(branch, session):
+    with branch.session() as inner:
+        inner.get(Account, "ann")
+        inner.commit()
+    pay(session)
+    session.rollback()
+
+
+def roll_back_after_helper_without_commit(branch, session):
+    with branch.session() as inner:
+        pay(inner)
+    session.rollback()
+
+
+def undo_helper_on_purpose(branch, session):
+    with suppress(KeyError), branch.transaction():
+        fail_after_helper(branch, session)
+    session.rollback()
+
+
+@on("sqlite", "postgres")
+@pytest.mark.parametrize(
+    ("habit", "payments"),
+    [
+        (commit_after_helper, 1),
+        (roll_back_after_reading_helper, 0),
+        (roll_back_after_helper_without_commit, 0),
+        (undo_helper_on_purpose, 0),
+    ],
+)
+async def test_nested_sessions_raise_no_alarm_unless_a_commit_is_lost(bench, caplog, habit, payments):
+    def work(branch):
+        with branch.session() as session:
+            habit(branch, session)
+
+    assert await committed(bench, work) == (payments, 0)
+    assert "ALARM" not in caplog.text
+
+
 # ------------------------------------------------------------------------------------------------- closing
 
 
