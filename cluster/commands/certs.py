@@ -2,8 +2,9 @@
 
 import argparse
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
@@ -59,6 +60,7 @@ class _Made:
     authority: Authority | None
     is_new: bool
     files: Sequence[Path]
+    replaced: Collection[Path]
     token: Path | None
     callers: Sequence[MadeCaller] | None
     new_participants: Sequence[str]
@@ -141,6 +143,7 @@ def _make(arguments: argparse.Namespace, folder: Path) -> _Made:
         for name in _names(arguments.participant)
         if not (folder / f"{CertificateKind.PARTICIPANT.file(name)}.pem").exists()
     ]
+    existing = set(folder.glob("*.pem"))
     edit = _edit_callers(arguments, folder, new_participants)
     if wanted:
         makes = not Authority.there(folder)
@@ -158,12 +161,15 @@ def _make(arguments: argparse.Namespace, folder: Path) -> _Made:
         edit.save()
         for name in new_participants:
             make_secret(participant_token_path(folder, name))
+    if arguments.renew:
+        _warn_of_nothing_to_renew(folder, [file for file in files if file not in existing], is_new_ca=makes)
     token = folder / "token"
     callers = None if edit is None else edit.made
     return _Made(
         authority=authority,
         is_new=makes,
         files=files,
+        replaced=existing.intersection(files),
         token=token if token.exists() else None,
         callers=callers,
         new_participants=new_participants,
@@ -217,6 +223,7 @@ def _issue(
     files = authority.issue(wanted, days=arguments.days, renew=arguments.renew)
     for file, hosts in zip(files, old_hosts, strict=True):
         _warn_of_dropped_hosts(file, hosts)
+    _warn_of_expiring_ca(authority, arguments.days)
     if makes:
         nodes = [_wanted(CertificateKind.NODE, text) for text in arguments.node]
         _write_settings(folder / "node.toml", authority.cluster, nodes, has_roles=has_roles)
@@ -275,6 +282,30 @@ def _warn_of_dropped_hosts(file: Path, old_hosts: Sequence[str]) -> None:
         )
 
 
+def _warn_of_nothing_to_renew(folder: Path, created: Sequence[Path], *, is_new_ca: bool) -> None:
+    """Not an error, because a script may pass `--renew` on every run, including the first."""
+    if is_new_ca:
+        complain(
+            f"warning: {folder} contained no CA, so a new one was created. Existing nodes will not trust its "
+            "certificates. If you meant to renew theirs, run the command on the directory of their CA",
+            OK,
+        )
+    elif created:
+        names = ", ".join(file.name for file in created)
+        complain(f"warning: these certificates are new, so nothing was renewed for them: {names}", OK)
+
+
+def _warn_of_expiring_ca(authority: Authority, days: int) -> None:
+    (certificate,) = read_certificates(authority.file, authority.file.name)
+    expiry = certificate.not_valid_after_utc
+    if (expiry - datetime.now(UTC)).days + 1 < days:
+        complain(
+            f"warning: the certificates are valid for less than {days} days, because they expire with their CA on "
+            f"{expiry:%Y-%m-%d}. To replace the CA, see `outlast help SECURITY`",
+            OK,
+        )
+
+
 def _add_rows(file: Path, nodes: Sequence[Wanted]) -> None:
     """Append a `[[nodes]]` entry for each node that the file does not list yet."""
     there = file.read_bytes()
@@ -295,8 +326,8 @@ def _explain(arguments: argparse.Namespace, made: _Made) -> None:
         print(f"created the CA of cluster {made.authority.cluster}: {made.authority.file}")
         print(f"  keep {folder / 'ca.key'} off the nodes: anyone who has it can impersonate any of them")
         print(f"created {folder / 'node.toml'}, the configuration of all nodes")
-    verb = "created or replaced" if arguments.renew else "created"
     for file in made.files:
+        verb = "replaced" if file in made.replaced else "created"
         print(f"{verb} {file} and {file.with_suffix('.key').name}")
     if made.callers:
         _explain_callers(folder, made.callers, is_new=made.is_new)

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from outlast.cluster.certificates import Authority, CertificateKind, CertificateTrouble, Wanted, make_secret
+from outlast.cluster.certificates import CA_DAYS, Authority, CertificateKind, CertificateTrouble, Wanted, make_secret
 from outlast.cluster.cli import main
 from outlast.coordinator.config import ConfigError, NodeConfig, ParticipantFiles, TlsFiles
 from outlast.coordinator.tls import Tls, covers_host, identifier, node_ids, read_certificates
@@ -184,10 +184,28 @@ def test_the_command_creates_certificates_and_explains_where_to_copy_them(
     left = parsed(folder / "client-bob.pem").not_valid_after_utc - datetime.now(UTC)
     assert timedelta(days=6) < left <= timedelta(days=7)
     said = run(capsys, folder, "--node", "n1=host1", "--renew")
-    assert "created or replaced" in said
+    assert f"replaced {folder / 'n1.pem'}" in said
     assert "copy only its new .pem and .key to its machine, and send the node SIGHUP" in said
     run(capsys, folder, "--add-node", "n3=host3", "--renew")
     assert (folder / "node.toml").read_text().count('id = "n3"\napi = "host3:7001"') == 1
+
+
+@pytest.mark.parametrize(
+    ("directory", "options", "verb", "warning"),
+    [
+        ("tls", ["--node", "n1=host1"], "replaced", None),
+        ("tls", ["--node", "n1=host1", "--days", str(CA_DAYS)], "replaced", None),
+        ("tls", ["--node", "n1=host1", "--days", str(CA_DAYS + 2)], "replaced", "they expire with their CA"),
+        ("tls", ["--node", "n11=host1"], "created", "nothing was renewed for them: n11.pem"),
+        ("tsl", ["--node", "n1=host1"], "created", "Existing nodes will not trust its certificates"),
+    ],
+)
+def test_a_renewal_warns_if_it_does_something_else(capsys, tmp_path, directory, options, verb, warning):
+    run(capsys, tmp_path / "tls", "--cluster", "shop", "--node", "n1=host1")
+    assert main(["certs", str(tmp_path / directory), "--cluster", "shop", "--renew", *options]) == 0
+    out, err = capsys.readouterr()
+    assert f"{verb} {tmp_path / directory / 'n1'}" in out
+    assert warning in err if warning else not err
 
 
 @pytest.mark.parametrize(("host", "warns"), [("HOST1", True), ("host2,host1", False)])
