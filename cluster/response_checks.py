@@ -231,7 +231,7 @@ def awaited(each: dict[str, Any]) -> str:
                 "contradicts the decision"
             )
         case "date":
-            return f"{each.get('until')}, when {each['branch']} ends"
+            return f"step {each['branch']} to end at {each.get('until')}"
         case "completion":
             return f"someone to complete {each['branch']} (outlast tx complete)"
         case what:

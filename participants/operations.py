@@ -59,7 +59,7 @@ from typing import Any, Concatenate, Final, overload
 
 from outlast.coordinator.client.interface import Declaration
 from outlast.coordinator.protocol.causes import OPERATION_FAILED
-from outlast.coordinator.protocol.messages import Done, Refused
+from outlast.coordinator.protocol.messages import ENLISTED_OP, Done, Refused
 from outlast.coordinator.protocol.messages import Started as HasStarted
 from outlast.coordinator.reading.annotations import bare_types
 from outlast.coordinator.reading.json_text import (
@@ -426,6 +426,8 @@ class Operations:
         if operation is None:
             may_be_event = arguments.keys() == {"key", "data"}
             hint = "; if this is an event, the service at this URL has no handler for its topic" if may_be_event else ""
+            if name == ENLISTED_OP:
+                hint = "; this participant does not support `enlist`. Did the application name the wrong participant?"
             raise Refuse(f"unknown_operation: {name:.60}{hint}")
         return operation, operation.arguments_from(arguments) if operation.hears else arguments
 

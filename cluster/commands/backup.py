@@ -159,7 +159,7 @@ def _readable(file: Path) -> Iterator[None]:
     try:
         yield
     except CopyBroken as error:
-        raise ProcessTrouble(f"{file} is not a complete backup: {error}") from error
+        raise ProcessTrouble(f"{file} is not a valid backup: {error}") from error
     except OSError as error:
         raise ProcessTrouble(f"{file} cannot be read: {error.strerror}") from error
 

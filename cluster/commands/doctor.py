@@ -190,6 +190,7 @@ def _show(report: Report) -> None:
         if len(report.in_flight) > _SHOWN:
             print(f"  and {len(report.in_flight) - _SHOWN} newer ones (--json shows all)")
     if report.restart is not None and report.restart.why != cluster.NOTHING_IN_FLIGHT:
-        print(f"{'next step' if report.restart.helps else 'restarting nodes will not help'}: {report.restart.why}")
+        heading = "next step" if report.restart.helps else "restarting the running nodes will not help"
+        print(f"{heading}: {report.restart.why}")
     print(f"inspected: {', '.join(report.seen) or 'nothing'}")
     print(f"result: {_RESULTS[report.status]} (exit status {int(report.status)})")

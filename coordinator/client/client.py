@@ -592,6 +592,8 @@ def _submission(
         protocol, asked, retry_errors = _SAGA, branches.to_json(), branches.retry_errors or None
     elif isinstance(cast("object", branches), Branch):
         raise TypeError("submit takes a list of branches, even if there is only one: write submit([branch])")
+    elif callable(cast("object", branches)) and not hasattr(branches, "__iter__"):
+        raise TypeError("submit takes a list of calls, not a function: write submit([reserve.call(...)])")
     else:
         asked = [_branch_json(item) for item in branches]
     if timeout_s is None and protocol != _SAGA:
@@ -604,14 +606,21 @@ def _submission(
 def _branch_json(item: Branch | Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(item, Branch):
         return item.to_json()
+    match cast("object", item):
+        case [str(), *_]:  # `dict` would split a name of two letters into a key and a value
+            raise ValueError(_not_a_branch(item))
     try:
         return dict(item)
     except (TypeError, ValueError) as error:
-        # The message omits the item, whose payload may be confidential.
-        raise type(error)(
-            f"a branch cannot be of type {type(item).__name__}: pass a list in which each item is a typed call such "
-            'as reserve.call(...), a Branch(participant, payload), or a dict with the keys "participant" and "payload"'
-        ) from error
+        raise type(error)(_not_a_branch(item)) from error
+
+
+def _not_a_branch(item: object) -> str:
+    """The message omits the item, whose payload may be confidential."""
+    return (
+        f"a branch cannot be of type {type(item).__name__}: pass a list in which each item is a typed call such "
+        'as reserve.call(...), a Branch(participant, payload), or a dict with the keys "participant" and "payload"'
+    )
 
 
 def _checked_key(key: str | None) -> str:

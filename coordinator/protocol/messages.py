@@ -103,6 +103,9 @@ class Prepare(Record, frozen=True):
     payload: bytes
 
 
+ENLISTED_OP: Final = "outlast.enlisted"
+"""The operation of a branch that its application has prepared by itself."""
+
 ENLISTED_PAYLOAD: Final = b'{"op":"outlast.enlisted"}'
 """The payload of a prepare whose work an application has already done on its own connection.
 

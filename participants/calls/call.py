@@ -239,7 +239,8 @@ async def _cancel_statement(call: RunningCall) -> None:
 def _require_complete(call: RunningCall, value: object) -> None:
     """Raises `Refuse` if the function, which has returned `value`, left work undone."""
     if isinstance(value, GeneratorType | AsyncGeneratorType):
-        call.fail("is_generator", "returned a generator, whose code does not run: use return instead of yield")
+        advice = "return a list instead" if value.__name__ == "<genexpr>" else "use return instead of yield"
+        call.fail("is_generator", f"returned a generator, whose code does not run: {advice}")
     if isinstance(value, _GeneratorContextManagerBase):
         call.fail("is_generator", "returned a context manager, whose code does not run: enter it in a `with` block")
     close_cancelled(call)

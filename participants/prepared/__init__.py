@@ -19,8 +19,10 @@ attempts              limits connection attempts while a database is down
 lock_watch            finds the holders of the locks that branches wait for
 """
 
+from outlast.coordinator.protocol.messages import ENLISTED_OP
+
 from .database import NUMBER_LIMIT, Misconfigured, PreparedDatabase, Tombstone, Unfit
-from .manager import ENLISTED_OP, NOT_ENLISTED, PreparedManager, is_enlisted
+from .manager import NOT_ENLISTED, PreparedManager, is_enlisted
 from .settings import PreparedSettings, time_to_work_s
 
 __all__ = [

@@ -67,6 +67,7 @@ from contextlib import suppress
 from typing import Final
 
 from outlast.coordinator.protocol.messages import (
+    ENLISTED_OP,
     Abort,
     Acked,
     Answer,
@@ -102,9 +103,6 @@ from .settings import PreparedSettings, time_to_work_s
 from .step_manager import Steps
 
 _log = logging.getLogger(__name__)
-
-ENLISTED_OP: Final = "outlast.enlisted"
-"""The operation of a branch that its application has prepared by itself."""
 
 _ENLISTED: Final = ENLISTED_OP.encode()
 

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from outlast.coordinator.protocol import messages
+from outlast.coordinator.protocol.messages import ENLISTED_PAYLOAD
 from outlast.participants.manager import BranchId
 from outlast.participants.operations import After, Operations, Refuse, Started, outcome_of, result_of
 
@@ -314,3 +315,8 @@ def test_a_refusal_is_retryable_if_the_value_is_true_in_python(given, sent):
 def test_the_refusal_of_an_event_says_that_its_handler_is_missing():
     with pytest.raises(Refuse, match=r"^unknown_operation: placed; .* has no handler for its topic$"):
         Operations().run(None, b'{"op": "placed", "key": "7", "data": {}}')
+
+
+def test_the_refusal_of_an_enlisted_branch_names_the_likely_mistake():
+    with pytest.raises(Refuse, match=r"^unknown_operation: outlast.enlisted; .* name the wrong participant\?$"):
+        Operations().run(None, ENLISTED_PAYLOAD)

@@ -104,7 +104,7 @@ def test_a_wait_shows_its_end_and_a_retry_step_waits_for_the_decision(printed):
     txn = saga(step("r", "waiting", [], "retry"), step("w", "running", [], "wait", ""), waiting_for=[until])
     assert printed(txn)[2:] == [
         "  r     retry  -      waiting  waiting for the decision",
-        "  w     wait   -      running  waiting for 2026-02-01T12:00:00.000Z, when w ends",
+        "  w     wait   -      running  waiting for step w to end at 2026-02-01T12:00:00.000Z",
     ]
 
 

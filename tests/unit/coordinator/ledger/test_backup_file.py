@@ -159,7 +159,7 @@ async def test_the_backup_command_keeps_only_complete_files(node, null, tmp_path
     broken = tmp_path / "broken"
     broken.write_bytes(file.read_bytes()[:-3])
     assert main(["backup", "--verify", str(broken)]) == 1
-    assert "not a complete backup: the backup is truncated" in capsys.readouterr().err
+    assert "not a valid backup: the backup is truncated" in capsys.readouterr().err
     nowhere = ["backup", str(tmp_path / "x"), "--url", "http://127.0.0.1:9"]
     assert await asyncio.to_thread(main, nowhere) == 1
     assert {each.name for each in tmp_path.iterdir()} == {"copy.outlast", "broken"}

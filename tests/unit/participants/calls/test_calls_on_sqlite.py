@@ -52,3 +52,9 @@ async def test_a_branch_is_unusable_after_its_operation(bench, use, caplog, monk
     assert caplog.text.count("ALARM") == 1, "a repeated alarm is logged once"
     assert (await run_as(bench, "step", lambda _branch: use(kept[0]))).startswith("branch_ended: ")
     assert (await bench.balance("ann"), await bench.sql("SELECT * FROM outlast_outbox")) == (100, [])
+
+
+async def test_the_refusal_of_a_generator_expression_does_not_mention_yield(bench):
+    reason = await run_as(bench, "operation", lambda branch: (branch.execute(PAY) for _ in range(2)))
+    assert reason.startswith("is_generator: ")
+    assert reason.endswith("return a list instead")
