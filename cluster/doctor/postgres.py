@@ -8,6 +8,7 @@ tuple.
 """
 
 import asyncio
+import re
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -66,11 +67,10 @@ SELECT count(*)::int8 AS commits, coalesce(max(extract(epoch FROM clock_timestam
 """
 _HIDDEN_SQL: Final = "SELECT NOT pg_has_role('pg_read_all_stats', 'USAGE')"
 # A user without pg_read_all_stats sees every standby with a null sync_state, so each of them may be synchronous.
-_LACKS_STANDBY_SQL: Final = """
-SELECT current_setting('synchronous_standby_names') <> '' AND current_setting('max_wal_senders') <> '0'
-   AND NOT pg_is_in_recovery()
-   AND NOT EXISTS (SELECT FROM pg_stat_replication WHERE sync_state IS DISTINCT FROM 'async')
-"""
+_CONNECTED_SQL: Final = "SELECT count(*) FROM pg_stat_replication WHERE sync_state IS DISTINCT FROM 'async'"
+_WAITS_FOR_STANDBYS_SQL: Final = "SELECT current_setting('max_wal_senders') <> '0' AND NOT pg_is_in_recovery()"
+_QUORUM: Final = re.compile(r"\s*(?:(?:ANY|FIRST)\s+)?([0-9]+)\s*\(", re.IGNORECASE)
+"""The number of standbys in synchronous_standby_names. A plain list of names requires one."""
 _STEPS_SQL: Final = """
 SELECT format('%I.outlast_step', n.nspname) FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
  WHERE c.relname = 'outlast_step' AND has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(n.oid, 'USAGE')
@@ -127,7 +127,8 @@ class PostgresFacts:
 
     unreplicated: the number of commits that wait for a synchronous standby, and the longest wait.
     sessions_hidden: the user may not see what other users' sessions wait for, so `unreplicated` omits them.
-    lacks_standby: commits need a synchronous standby, but none is connected.
+    required_standbys: the number of synchronous standbys that a commit waits for.
+    connected_standbys: the number of connected standbys that may be synchronous.
     trouble: the reason why the server could not be inspected.
     divergence: describes the hosts of the DSN that accept writes on different timelines, if there are any.
     steps_kept: by cluster, the number of step records unchanged for an hour, in the tables that the user may read.
@@ -140,7 +141,8 @@ class PostgresFacts:
     waiters: Sequence[Waiter] = ()
     unreplicated: tuple[int, float] = (0, 0.0)
     sessions_hidden: bool = False
-    lacks_standby: bool = False
+    required_standbys: int = 0
+    connected_standbys: int = 0
     steps_kept: Counter[str] = field(default_factory=Counter)
     has_several_hosts: bool = False
     divergence: str | None = None
@@ -199,7 +201,10 @@ async def _read(connection: Any, facts: PostgresFacts) -> None:
         commits, age_s = await connection.fetchrow(_STANDBYS_SQL)
         facts.unreplicated = commits, age_s
         facts.sessions_hidden = await connection.fetchval(_HIDDEN_SQL)
-        facts.lacks_standby = await connection.fetchval(_LACKS_STANDBY_SQL)
+        names = facts.settings["synchronous_standby_names"]
+        if names and await connection.fetchval(_WAITS_FOR_STANDBYS_SQL):
+            facts.required_standbys = int(quorum[1]) if (quorum := _QUORUM.match(names)) else 1
+            facts.connected_standbys = await connection.fetchval(_CONNECTED_SQL)
         for (table,) in await connection.fetch(_STEPS_SQL):
             old = f"SELECT cluster, count(*) FROM {table} WHERE changed_at < now() - interval '1 hour' GROUP BY cluster"  # noqa: S608  # quoted
             facts.steps_kept.update(dict(await connection.fetch(old)))
@@ -364,9 +369,12 @@ def _standbys(facts: PostgresFacts) -> Iterable[Finding]:
         f"make sure that a standby in synchronous_standby_names ({names}) is connected (pg_stat_replication), or "
         "remove it from that list"
     )
-    if facts.lacks_standby:
+    if facts.connected_standbys < facts.required_standbys:
         # Clients cancel their commits at the deadline, so an outage may have no waiting commit to show for it.
-        what = "no synchronous standby is connected, so every branch is blocked"
+        what = (
+            f"too few synchronous standbys are connected ({facts.connected_standbys} of {facts.required_standbys}), so "
+            "every branch is blocked"
+        )
         yield about(Severity.CRITICAL, "standby_away", what, todo)
     elif stalled := list(standby_away(facts.where, facts.unreplicated, todo)):
         yield from stalled

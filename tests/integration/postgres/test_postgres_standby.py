@@ -327,13 +327,15 @@ async def test_the_doctor_reports_a_missing_standby_before_any_commit_waits_for_
     assert await doctor_codes(pair.primary.dsn()) == []
 
 
-async def test_the_doctor_does_not_mistake_an_asynchronous_standby_for_the_synchronous_one():
+async def test_the_doctor_compares_the_connected_standbys_with_the_required_ones():
     pair = Pair()
     try:
         await pair.start()
-        await pair.primary.single("ALTER SYSTEM SET synchronous_standby_names = 'another'")
-        await pair.primary.single("SELECT pg_reload_conf()")
-        await until_doctor_reports(["standby_away"], pair.primary.dsn())
+        for too_many, enough in (("another", "*"), ("ANY 2 (*)", "any 1 (*)"), ("2 (a, *)", "FIRST 1 (a, *)")):
+            for names, codes in ((too_many, ["standby_away"]), (enough, [])):
+                await pair.primary.single(f"ALTER SYSTEM SET synchronous_standby_names = '{names}'")
+                await pair.primary.single("SELECT pg_reload_conf()")
+                await until_doctor_reports(codes, pair.primary.dsn())
     finally:
         await pair.stop()
 
