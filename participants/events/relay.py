@@ -62,6 +62,9 @@ MOVED_AT_ONCE: Final = 500
 UNHEARD_S: Final = 7 * 86_400.0
 """An event is deleted once it is this old, and the relay has also seen it without a subscriber for this long."""
 
+LONGEST_SCAN_PAUSE_S: Final = 10.0
+"""The longest pause between two full scans. The first event of a topic has to wait for the next scan."""
+
 _SOONEST_S: Final = 0.005
 """The shortest interval between two polls, used under load."""
 _LATEST_S: Final = 0.5
@@ -70,6 +73,7 @@ _SHARE: Final = 0.05
 """The pause before the next poll, as a fraction of the idle time. Also the fraction of all time spent on full scans."""
 _REST: Final = 4.0
 """The pause after a query for published events, as a multiple of the query's usual duration."""
+_LONGEST_REST_S: Final = 1.0
 _PUBLISHES_S: Final = 60.0
 """If a service has published nothing for this long, its other work no longer triggers a poll."""
 _ASK_AGAIN_S: Final = 60.0
@@ -141,7 +145,8 @@ class Relay:
         self._ways: defaultdict[str, _Subscriber] = defaultdict(_Subscriber)
         self._newest = 0
         """The highest number of a copy that this relay has made."""
-        self._scans, self._moves = Pacing(1 / _SHARE, _LATEST_S), Pacing(_REST)
+        self._scans = Pacing(1 / _SHARE, shortest_s=_LATEST_S, longest_s=LONGEST_SCAN_PAUSE_S)
+        self._moves = Pacing(_REST, longest_s=_LONGEST_REST_S)
         self._happened_s = 0.0
         self._found_s = -inf
         self._waited_s = 0.0

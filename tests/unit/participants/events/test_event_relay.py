@@ -14,8 +14,7 @@ from outlast.coordinator.client import Client
 from outlast.coordinator.config import Limits, NodeConfig
 from outlast.participants.events.conflicts import BLOCKED_S
 from outlast.participants.events.outbox import Waiting
-from outlast.participants.events.pacing import LONGEST_PAUSE_S
-from outlast.participants.events.relay import DELIVERED, UNHEARD_S
+from outlast.participants.events.relay import DELIVERED, LONGEST_SCAN_PAUSE_S, UNHEARD_S
 from tests.support.virtual_events import MemoryOutbox, Orders, Row, World, disturbed, play
 from tests.support.waiting import eventually
 
@@ -91,7 +90,25 @@ def test_one_stalled_query_does_not_delay_later_events(has_published: bool) -> N
     play(main)
 
 
-@pytest.mark.parametrize(("duration_s", "interval_s"), [(0.25, 5.25), (10.0, 10.0 + LONGEST_PAUSE_S)])
+def test_events_flow_again_soon_after_a_period_of_slow_queries() -> None:
+    async def main(world: World) -> None:
+        outbox = world.orders.outbox
+        await world.services("one")
+        await world.register("one", "stock", "placed")
+        await world.delivered(outbox.publish())
+        for busy_s in (60, 63, 66, 69):
+            outbox.takes_s = lambda: 3.0
+            await asyncio.sleep(busy_s)
+            outbox.takes_s = lambda: 0.0
+            await asyncio.sleep(3)
+            number = outbox.publish()
+            await asyncio.sleep(2)
+            assert number in world.stock.told.values()
+
+    play(main)
+
+
+@pytest.mark.parametrize(("duration_s", "interval_s"), [(0.25, 5.25), (10.0, 10.0 + LONGEST_SCAN_PAUSE_S)])
 def test_full_scans_that_are_always_slow_are_spaced_out(duration_s: float, interval_s: float) -> None:
     async def main(world: World) -> None:
         times_s = []
