@@ -38,8 +38,8 @@ _LOST_BY_OVERLAP: Final = (
 )
 _LOST_COMMIT: Final = (
     "rolled back a session after a nested branch.session() had committed, which also undid that commit: commit the"
-    " outer session before it can fail, or end its block before you open the other one. To undo a nested commit on"
-    " purpose, use branch.transaction() (PostgreSQL and SQLite)"
+    " outer session right after the nested block, or do not nest the blocks. See Nested sessions in `outlast help"
+    " POSTGRESQL`"
 )
 
 

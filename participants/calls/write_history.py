@@ -110,7 +110,7 @@ class WriteHistory:
             writes = self._writes[index]
             if writes.position < position:
                 break
-            if writes.is_certain and writes.loss is None:
+            if writes.loss is None:
                 self._writes[index] = writes._replace(is_committed=True)
 
     def has_committed_writes(self, position: int) -> bool:

@@ -348,6 +348,32 @@ async def test_a_rollback_that_undoes_the_commit_of_a_nested_session_raises_an_a
     assert LOST_COMMIT in caplog.text
 
 
+@on("postgres")
+async def test_the_lost_commit_of_a_stored_function_raises_an_alarm(bench, caplog):
+    await bench.sql(f"CREATE FUNCTION pay_one() RETURNS void LANGUAGE sql AS $${PAY}$$")
+
+    def work(branch):
+        with branch.session() as outer:
+            with branch.session() as inner:
+                inner.execute(text("SELECT pay_one()"))
+                inner.commit()
+            outer.rollback()
+
+    assert await committed(bench, work) == (0, 0)
+    assert LOST_COMMIT in caplog.text
+
+
+@on("sqlite", "postgres")
+async def test_a_retry_loop_of_transaction_blocks_raises_no_alarm(bench, caplog):
+    def work(branch):
+        for attempt in (fail_after_helper, commit_after_helper):
+            with suppress(KeyError), branch.transaction(), branch.session() as session:
+                attempt(branch, session)
+
+    assert await committed(bench, work) == (1, 0)
+    assert "ALARM" not in caplog.text
+
+
 @on("postgres", "mariadb")
 async def test_the_lost_commit_of_a_nested_async_session_raises_an_alarm(bench, caplog):
     async def work(branch):
