@@ -131,6 +131,11 @@ class Authority:
         return str(organization.value)
 
     @property
+    def expiry(self) -> datetime:
+        """When the CA expires. No certificate that it issues is valid for longer."""
+        return self._certificate.not_valid_after_utc
+
+    @property
     def file(self) -> Path:
         """The CA certificate, which all nodes and clients must trust."""
         return self.folder / "ca.pem"
@@ -224,7 +229,7 @@ class Authority:
             .public_key(public_key)
             .serial_number(x509.random_serial_number())
             .not_valid_before(begins)
-            .not_valid_after(min(ends, self._certificate.not_valid_after_utc))
+            .not_valid_after(min(ends, self.expiry))
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(wanted.kind.usage, critical=False)

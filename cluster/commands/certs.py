@@ -296,12 +296,10 @@ def _warn_of_nothing_to_renew(folder: Path, created: Sequence[Path], *, is_new_c
 
 
 def _warn_of_expiring_ca(authority: Authority, days: int) -> None:
-    (certificate,) = read_certificates(authority.file, authority.file.name)
-    expiry = certificate.not_valid_after_utc
-    if (expiry - datetime.now(UTC)).days + 1 < days:
+    if (authority.expiry - datetime.now(UTC)).days + 1 < days:
         complain(
             f"warning: the certificates are valid for less than {days} days, because they expire with their CA on "
-            f"{expiry:%Y-%m-%d}. To replace the CA, see `outlast help SECURITY`",
+            f"{authority.expiry:%Y-%m-%d}. To replace the CA, see `outlast help SECURITY`",
             OK,
         )
 

@@ -208,6 +208,14 @@ def test_a_renewal_warns_if_it_does_something_else(capsys, tmp_path, directory, 
     assert warning in err if warning else not err
 
 
+def test_a_certificate_can_be_renewed_while_ca_pem_also_holds_another_ca(capsys, tmp_path):
+    new, old = tmp_path / "new", tmp_path / "old"
+    for folder in (new, old):
+        run(capsys, folder, "--cluster", "shop", "--node", "n1=host1")
+    (new / "ca.pem").write_text((new / "ca.pem").read_text() + (old / "ca.pem").read_text())
+    assert f"replaced {new / 'n1.pem'}" in run(capsys, new, "--node", "n1=host1", "--renew")
+
+
 @pytest.mark.parametrize(("host", "warns"), [("HOST1", True), ("host2,host1", False)])
 def test_the_command_warns_of_nodes_with_the_same_address(capsys, tmp_path, host, warns):
     assert main(["certs", str(tmp_path), "--cluster", "shop", "--node", "n1=host1", "--node", f"n2={host}"]) == 0
