@@ -17,7 +17,8 @@ pool                a lightweight connection pool
 branch              the object that an operation receives
 sync_branch         the object that a plain function receives in its thread
 savepoints          makes a branch's events follow its savepoints
-fractions           notices parameters that asyncpg would truncate
+parameters          notices parameters that asyncpg would change
+fractions           reports a fraction that asyncpg would truncate
 advisory_locks      warns about advisory locks that do not last until the commit
 proxies             wraps the asyncpg objects that can set a savepoint
 sandbox             a transaction that is never committed, for tests

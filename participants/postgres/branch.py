@@ -12,7 +12,7 @@ from ..calls.tracking import block, lend, statement
 from ..events.event import Publishes
 from ..manager import BranchId
 from .advisory_locks import report_session_lock
-from .fractions import check_fractions
+from .parameters import check_parameters
 from .savepoints import SavepointBlock, Savepoints
 from .sync_branch import SyncPostgresBranch, collected
 
@@ -106,7 +106,7 @@ class PostgresBranch(Publishes):
         require_sql_text(query)
         if self.must_come_first(query):
             return await self._execute_first(query, *arguments)
-        await check_fractions(self._live_connection(), query, [arguments])
+        await check_parameters(self._live_connection(), query, [arguments])
         tag = str(await self._savepoints.run(query, self._usable(query).execute, query, *arguments))
         self.wrote = self.wrote or _CHANGED.match(tag) is not None
         return tag
@@ -116,14 +116,14 @@ class PostgresBranch(Publishes):
         """Runs one statement for each of `rows`."""
         require_sql_text(query)
         rows = collected(rows)
-        await check_fractions(self._live_connection(), query, rows)
+        await check_parameters(self._live_connection(), query, rows)
         await self._savepoints.run(query, self._usable(query).executemany, query, rows)
 
     @statement
     async def fetch(self, query: str, *arguments: Any) -> list[Any]:
         """Runs a query, and returns all rows."""
         require_sql_text(query)
-        await check_fractions(self._live_connection(), query, [arguments])
+        await check_parameters(self._live_connection(), query, [arguments])
         rows: list[Any] = await self._savepoints.run(query, self._usable(query).fetch, query, *arguments)
         self._returned(query, bool(rows))
         return rows
@@ -132,7 +132,7 @@ class PostgresBranch(Publishes):
     async def fetchrow(self, query: str, *arguments: Any) -> Any:
         """Runs a query, and returns the first row, or None."""
         require_sql_text(query)
-        await check_fractions(self._live_connection(), query, [arguments])
+        await check_parameters(self._live_connection(), query, [arguments])
         row = await self._savepoints.run(query, self._usable(query).fetchrow, query, *arguments)
         self._returned(query, row is not None)
         return row

@@ -20,7 +20,7 @@ from sqlalchemy.util import greenlet_spawn
 from ..calls.rollbacks import RollbackGuard
 from ..calls.write_recognition import Effect, effect_of, effect_with_result
 from ..operations import Refuse
-from ..postgres.fractions import check_fractions
+from ..postgres.parameters import check_parameters
 from .branch_session import BranchSession
 from .factories import make_async_session, needs_final_commit
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
@@ -140,7 +140,7 @@ class AsyncpgConnection:
         """Runs one statement for each of `rows`."""
         self.block.guard.enter()
         if self.rejects_fractions:
-            await check_fractions(self._branch.driver_connection(), query, rows, strict=True)
+            await check_parameters(self._branch.driver_connection(), query, rows, strict=True)
         await self._branch.executemany(query, rows)
 
     async def prepare(self, query: str, *, name: str | None = None) -> "_NestedStatement | _GuardedStatement":
@@ -152,7 +152,7 @@ class AsyncpgConnection:
 
         async def checked(prepared: _Decoder, arguments: Sequence[Any]) -> _Decoder:
             connection = self._branch.driver_connection()
-            is_outdated = await check_fractions(connection, query, [arguments], strict=self.rejects_fractions)
+            is_outdated = await check_parameters(connection, query, [arguments], strict=self.rejects_fractions)
             return await prepare() if is_outdated else prepared
 
         return _GuardedStatement(await prepare(), self.block.guard, effect_of(query), checked)

@@ -1,0 +1,119 @@
+"""A parameter that asyncpg would change is either stored unchanged or reported, also right after a migration."""
+
+import os
+import time
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from uuid import uuid4
+
+import pytest
+from sqlalchemy import text
+
+from outlast.coordinator.protocol.messages import Prepared
+from outlast.participants.operations import Operations
+from tests.support.postgres_bench import bench
+
+pytest_plugins = ["tests.support.postgres"]
+
+__all__ = ["bench"]
+
+NOON = datetime(2026, 5, 5, 12)  # noqa: DTZ001  # the lack of a time zone is under test
+
+
+async def in_session(branch, statement, value):
+    async with branch.session() as session:
+        await session.execute(text(statement.replace("$1", ":value")), {"value": value})
+
+
+WAYS_TO_RUN = {
+    "execute": lambda branch, statement, value: branch.execute(statement, value),
+    "executemany": lambda branch, statement, value: branch.executemany(statement, [(None,), (value,)]),
+    "session": in_session,
+}
+
+
+async def column_writer(bench, column_type, *, way="execute", expression="$1", first="SELECT 1"):
+    """Returns a function that commits a value to a new column in an operation, and returns what is stored."""
+    operations, values = Operations(), []
+    statement = f"UPDATE sample SET value = {expression} -- {uuid4()}"  # each statement is reported only once
+
+    @operations.operation
+    async def store(branch) -> None:
+        await branch.execute(first)
+        await WAYS_TO_RUN[way](branch, statement, values.pop())
+
+    await bench.other.execute(f"DROP TABLE IF EXISTS sample; CREATE TABLE sample AS SELECT NULL::{column_type} value")
+    await bench.restart(operations)
+
+    async def write(value):
+        values.append(value)
+        gid = bench.gid()
+        assert isinstance(await bench.prepare(gid, op="store"), Prepared)
+        await bench.commit(gid)
+        return await (await bench.other.prepare("SELECT value FROM sample")).fetchval()
+
+    return write
+
+
+@pytest.fixture
+def process_in_utc_plus_one():
+    before = os.environ.get("TZ")
+    os.environ["TZ"] = "CET-1"
+    time.tzset()
+    yield
+    if before is None:
+        del os.environ["TZ"]
+    else:
+        os.environ["TZ"] = before
+    time.tzset()
+
+
+@pytest.mark.parametrize("way", WAYS_TO_RUN)
+@pytest.mark.parametrize(
+    ("old_type", "new_type", "value"),
+    [
+        ("real", "numeric(12, 2)", Decimal("123456.78")),
+        ("real", "bigint", 123_456_789),
+        ("real", "double precision", 0.1),
+        ("double precision", "numeric", Decimal("1234567890.123456789")),
+        ("double precision", "bigint", 2**53 + 1),
+        ("date", "timestamp", NOON),
+        ("date", "timestamptz", NOON.replace(tzinfo=UTC)),
+        ("date", "timestamptz", datetime.fromisoformat("2026-05-05T00:00+05:00")),
+    ],
+)
+async def test_a_value_is_stored_whole_after_a_migration(bench, caplog, way, old_type, new_type, value):
+    write = await column_writer(bench, old_type, way=way)
+    await write(None)
+    await bench.sql(f"ALTER TABLE sample ALTER value TYPE {new_type}")
+    assert await write(value) == value
+    assert "parameter $1" not in caplog.text
+
+
+@pytest.mark.usefixtures("process_in_utc_plus_one")
+@pytest.mark.parametrize(
+    ("column_type", "expression", "zone", "value", "stored", "warning"),
+    [
+        ("date", "$1", "UTC", NOON, NOON.date(), "drops the time of day"),
+        ("date", "$1::date", "UTC", NOON, NOON.date(), None),
+        ("date", "$1", "UTC", NOON.replace(hour=0), NOON.date(), None),
+        ("date", "$1", "UTC", NOON.date(), NOON.date(), None),
+        ("numeric", "$1", "UTC", 19.99, Decimal(f"{19.99:.50f}"), "Pass a Decimal"),
+        ("numeric", "CAST($1 AS numeric(6, 2))", "UTC", 19.99, Decimal("19.99"), None),
+        ("numeric", "$1", "UTC", 19.5, Decimal("19.5"), None),
+        ("numeric", "$1", "UTC", float("inf"), Decimal("inf"), None),
+        ("real", "$1", "UTC", Decimal("0.5"), 0.5, None),
+        ("timestamptz", "$1", "UTC", NOON, NOON.replace(hour=11, tzinfo=UTC), "has no time zone"),
+        ("timestamptz", "$1::timestamptz", "UTC", NOON, NOON.replace(hour=11, tzinfo=UTC), "has no time zone"),
+        ("timestamptz", "$1", "UTC", date(2026, 5, 6), NOON.replace(hour=23, tzinfo=UTC), "has no time zone"),
+        ("timestamptz", "$1", "Africa/Lagos", NOON, NOON.replace(hour=11, tzinfo=UTC), None),
+        ("timestamptz", "$1", "<+01>-01", NOON, NOON.replace(hour=11, tzinfo=UTC), None),
+        ("timestamptz", "$1", "UTC", NOON.replace(tzinfo=UTC), NOON.replace(tzinfo=UTC), None),
+        ("timestamptz", "$1", "UTC", datetime.max, datetime.max, None),  # noqa: DTZ901  # asyncpg's infinity
+    ],
+)
+async def test_a_changed_value_is_reported_once(bench, caplog, column_type, expression, zone, value, stored, warning):
+    write = await column_writer(bench, column_type, expression=expression, first=f"SET LOCAL TimeZone = '{zone}'")
+    assert [await write(value), await write(value)] == [stored, stored]
+    reports = [message for message in caplog.messages if "parameter $1" in message]
+    assert [warning in report for report in reports] == ([True] if warning else [])
