@@ -107,7 +107,7 @@ def participant_arguments(command: argparse.ArgumentParser) -> None:
     command.set_defaults(run=participant)
     check_arguments(add_verb(command, "check", "test a participant in any language"))
     _show_participants(command, *_KINDS)
-    command.add_argument("kind", choices=_KINDS, action=_Kind, help="the kind of database; null stores nothing")
+    command.add_argument("kind", choices=_KINDS, action=_Kind, help="the kind of database, or null for none")
     command.add_argument(
         "--operations",
         metavar="MODULE:NAME",

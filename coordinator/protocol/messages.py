@@ -106,7 +106,7 @@ class Prepare(Record, frozen=True):
 ENLISTED_OP: Final = "outlast.enlisted"
 """The operation of a branch that its application has prepared by itself."""
 
-ENLISTED_PAYLOAD: Final = b'{"op":"outlast.enlisted"}'
+ENLISTED_PAYLOAD: Final = f'{{"op":"{ENLISTED_OP}"}}'.encode()
 """The payload of a prepare whose work an application has already done on its own connection.
 
 The participant only checks its database. It votes prepared if the branch is prepared there; otherwise it refuses, and
