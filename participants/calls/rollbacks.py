@@ -39,7 +39,7 @@ _LOST_BY_OVERLAP: Final = (
 _LOST_COMMIT: Final = (
     "rolled back a session after a nested branch.session() had committed, which also undid that commit: commit the"
     " outer session right after the nested block, or do not nest the blocks. See Nested sessions in `outlast help"
-    " POSTGRESQL`"
+    " SQLALCHEMY`"
 )
 
 

@@ -75,7 +75,7 @@ async def test_the_flask_operation_follows_the_decision(postgres_bench, decision
             id = db.Column(db.Integer, primary_key=True)
             state = db.Column(db.Text)
 
-        run(example("PARTICIPANTS.md", "Order.query"), operations=operations, app=project.app, db=db, Order=Order)
+        run(example("SQLALCHEMY.md", "Order.query"), operations=operations, app=project.app, db=db, Order=Order)
         await bench.restart(operations)
         vote = await bench.prepare(bench.gid(), op="cancel", order_id=7)
         await bench.manager.handle([Envelope(decision(gid=vote.gid, branch=vote.branch), Stamp(epoch=1))])
