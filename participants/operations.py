@@ -190,6 +190,8 @@ class Operations:
         batch: waiting events with different keys may share one transaction, which is several times as fast. The handler
             is still called once for each event. If one call fails, the events are delivered again one by one.
         """
+        if callable(topic):
+            raise TypeError('a handler needs its topic, as in @operations.on("order.placed")')
         if (fault := fault_of(topic)) is not None:
             raise ValueError(f"a topic cannot be {fault}")
 
@@ -343,7 +345,7 @@ class Operations:
         if operation.reserves and undoable is not None:
             raise Refuse(
                 f"only_reserves: {operation.name} makes a reservation, which a saga never confirms; use the 2pc "
-                "protocol"
+                "protocol (in Python, submit a list instead of a Saga)"
             )
         if undoable:
             operation.require(After.UNDO)

@@ -261,7 +261,8 @@ class RegisteredFunction:
         for name, converter in found.kinds.items():
             if name not in self.kinds:
                 raise TypeError(
-                    f"{what}: the operation has no parameter {name!r}. If a partial binds it there, bind it here too"
+                    f"{what}: the operation has no parameter {name!r}. If you give {name!r} to the operation with "
+                    "functools.partial, do the same for this function"
                 )
             allowed = [class_of(kind) for kind in bare_types(converter.hint)]
             if unfit := [kind for kind in bare_types(self.kinds[name].hint) if not _covers(allowed, class_of(kind))]:
@@ -297,7 +298,9 @@ class RegisteredFunction:
         for key, value in arguments.items():
             converter = self.kinds.get(key)
             if converter is None:
-                raise Refuse(f"bad_arguments: {self.name} takes no {key:.60}")
+                is_the_branch = key == next(iter(signature_of(self.function).parameters), None)
+                hint = ", because its first parameter receives the branch" if is_the_branch else ""
+                raise Refuse(f"bad_arguments: {self.name} takes no {key:.60}{hint}")
             if key in self.declared_kinds and not accepted:
                 self._converted(self.declared_kinds[key], key, deepcopy(value))  # a validator may modify its input
             if type(value) in converter.unchanged:

@@ -1,6 +1,7 @@
 """Connects a registered function to typed calls: its `call`, `undo`, `confirm` and `cancel`, and their types."""
 
 import inspect
+import sys
 import typing
 from collections.abc import Callable, Coroutine
 from functools import update_wrapper
@@ -8,8 +9,11 @@ from types import FunctionType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
 from outlast.coordinator.client.interface import Declaration
+from outlast.coordinator.client.results import TypedBranch
 from outlast.coordinator.reading.annotations import alternatives, bare_types, is_pydantic_field
 
+from .calls.dropped import will_ignore_result
+from .calls.running import current_call
 from .calls.started import Started
 from .calls.wrappers import hints_of, signature_of
 
@@ -66,6 +70,21 @@ class ImplementationDecorator(Protocol[P, R_co]):
         """Registers the function."""
 
 
+class _TypedCall(Declaration[..., Any]):
+    """An operation's `call` attribute. The name suggests that it runs the operation, but it only builds a branch."""
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> TypedBranch[Any]:
+        branch = super().__call__(*args, **kwargs)
+        call = current_call.get()
+        if call is not None and will_ignore_result(sys._getframe(1)):  # noqa: SLF001  # the documented name
+            what = (
+                f"used {self.name}.call(), which only builds a request, so {self.name} did not run. To run it in this "
+                "branch, call the function itself, with the branch as its first argument"
+            )
+            call.alarm(what, is_loss=True, fails_rehearsal=False)
+        return branch
+
+
 def declaration_of(participant: str, name: str, function: Callable[..., Any]) -> Declaration[..., Any]:
     """The operation `function` as a caller sees it."""
     signature, hints = signature_of(function), hints_of(function, include_extras=True)
@@ -73,7 +92,8 @@ def declaration_of(participant: str, name: str, function: Callable[..., Any]) ->
         # The result of a started step is whatever completes it.
         others = tuple(each for each in returns if each is not Started)
         hints["return"] = Any if others in ((), (type(None),)) else typing.Union[others]  # noqa: UP007
-    return Declaration(participant, name, signature.replace(parameters=[*signature.parameters.values()][1:]), hints)
+    signature = signature.replace(parameters=[*signature.parameters.values()][1:])
+    return _TypedCall(participant, name, signature, hints)
 
 
 def require_match(declared: Declaration[..., Any], function: Callable[..., Any]) -> None:

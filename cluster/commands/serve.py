@@ -444,7 +444,8 @@ async def _ask(
                 except Unreachable as error:
                     why = str(error)
                 if not told:
-                    say(f"waiting for the cluster given with --register: {why}", on_stderr=True)
+                    advice = "" if len(urls) > 1 else ". If there are other nodes, repeat --register for each of them"
+                    say(f"waiting for the cluster given with --register: {why}{advice}", on_stderr=True)
                 told = True
     finally:
         stopping.cancel()

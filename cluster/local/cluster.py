@@ -131,7 +131,10 @@ class LocalCluster:
         folder = Path(data).absolute()
         running, configs = read_running(folder), read_layout(folder)
         if running is None or not configs:
-            raise NotRunning(f"there is no cluster in {data}; start one with `outlast up --data {quote(str(data))}`")
+            raise NotRunning(
+                f"there is no cluster in {data}; specify its directory with --data, or start one with "
+                f"`outlast up --data {quote(str(data))}`"
+            )
         _require_own_processes(folder)
         cluster = cls(folder, nodes=len(configs), detached=True)
         owner = running.owner

@@ -24,7 +24,7 @@ class Nodes:
 
     def __init__(self, urls: Sequence[str]) -> None:
         if isinstance(urls, str) or not urls:
-            raise ValueError("urls must be a list of at least one node's URL")
+            raise ValueError("urls must be a list of at least one node's URL, such as ['http://127.0.0.1:7001']")
         self.given = tuple(dict.fromkeys(_checked(url) for url in urls))
         self.urls = self.given
         """The configured nodes, followed by the others in the latest list. A removed node therefore drops out."""

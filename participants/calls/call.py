@@ -18,6 +18,7 @@
     runs two statements at once                                   concurrent_statements
     rolls back a block, and with it the writes of other code      work_discarded, or an alarm (see `rollbacks`)
     leaves unsaved changes in a session of its own                raises an alarm (see `other_sessions`)
+    catches a lock timeout, and does not repeat the statement     raises an alarm (see `caught_errors`)
     is a generator function, also under `contextmanager`          is_generator
     returns a `Refuse`, or a lazy `map` or `filter`               raises an alarm
     returns an unfinished future that the call does not await     raises an alarm (see `returned_futures`)
@@ -34,6 +35,7 @@ from contextlib import _GeneratorContextManagerBase
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
+from .caught_errors import report_caught_errors
 from .early_failures import report_early_failures, watch_for_failure
 from .generator_exit import watch_dropped_generators
 from .joining import wait_for_tasks
@@ -263,7 +265,7 @@ def _require_complete(call: RunningCall, value: object) -> None:
                 " or decorate the generator with contextmanager or asynccontextmanager",
             )
         not_entered(call, name)
-    for session in _sessions_of(call):
+    for session in call.sessions():
         if session.new or session.dirty or session.deleted:
             call.fail(
                 "not_entered", f"added or deleted an object after its session's block: do that inside `{with_of(call)}`"
@@ -275,16 +277,11 @@ def _require_complete(call: RunningCall, value: object) -> None:
         raise call.mistake
 
 
-def _sessions_of(call: RunningCall) -> list[Any]:
-    """The call's objects of the class `BranchSession`, which is not imported because its module needs SQLAlchemy."""
-    return [session for each in call.lent if hasattr(session := getattr(each, "sync_session", each), "readded")]
-
-
 def _report_unsaved_changes(call: RunningCall) -> None:
     """These are only alarms, because a program may change objects that it does not want to save."""
     if call.other_sessions is not None and (loss := call.other_sessions.loss()):
         call.alarm(loss, is_loss=True, fails_rehearsal=False)
-    for session in _sessions_of(call):
+    for session in call.sessions():
         if (column := session.changed_after_block()) is not None:
             what = (
                 f"changed {column} after the object's branch.session() block had ended, so the change was not saved. "
@@ -312,6 +309,7 @@ def _raise_mistake(call: RunningCall, error: Exception) -> None:
 
 
 def _returned(planned: Call, call: RunningCall, value: object) -> Any:
+    report_caught_errors(call)
     if isinstance(value, Started):
         call.writes = OutsideWrites.DECLARED  # the rest of the step is outside the branch by design
         call.failed_tasks.clear()

@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from functools import cache, lru_cache, partial, wraps
 from inspect import currentframe
 from itertools import pairwise
-from types import CodeType, CoroutineType
+from types import CodeType, CoroutineType, FrameType
 from typing import Any, Final, TypeVar
 
 from .patching import Method, wrap_method
@@ -83,6 +83,17 @@ def is_ignored_result() -> bool:
     while frame is not None and frame.f_globals.get("__package__") == __package__:
         frame = frame.f_back
     return frame is not None and frame.f_lasti in _ignored_results(frame.f_code)
+
+
+def will_ignore_result(frame: FrameType) -> bool:
+    """Whether the call that `frame` is making stands alone as a statement."""
+    return frame.f_lasti in _calls_with_ignored_results(frame.f_code)
+
+
+@lru_cache(maxsize=256)
+def _calls_with_ignored_results(code: CodeType) -> frozenset[int]:
+    pairs = pairwise(dis.get_instructions(code))
+    return frozenset(last.offset for last, each in pairs if each.offset in _ignored_results(code))
 
 
 @lru_cache(maxsize=256)

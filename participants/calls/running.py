@@ -53,6 +53,7 @@ class RunningCall:
         "blocks",
         "branch",
         "busy",
+        "caught_errors",
         "created_started",
         "elsewhere",
         "failed",
@@ -70,6 +71,7 @@ class RunningCall:
         "pooled",
         "reports_failed_tasks",
         "restarts",
+        "sets_timeouts",
         "task",
         "tasks",
         "tree",
@@ -107,6 +109,10 @@ class RunningCall:
         """What the branch has handed to the function: sessions, and the driver's connection."""
         self.pooled: object = None
         """The driver's connection, if it is in `lent`. Unlike the rest of `lent`, earlier calls have used it too."""
+        self.caught_errors: dict[tuple[str, str], str] = {}
+        """The error of each statement that failed under contention and has not succeeded since."""
+        self.sets_timeouts = False
+        """The function has set a lock or statement timeout of its own, so it expects such errors."""
         self.followed = FollowedTasks()
         self.task: asyncio.Task[Any] | None = None
         """The task that runs the function, on an async branch."""
@@ -121,6 +127,11 @@ class RunningCall:
         """The tasks that have failed, and whose exceptions the function may still retrieve."""
         self.reports_failed_tasks = False
         """The function has returned a result other than `Started`, and no such task has been reported yet."""
+
+    def sessions(self) -> Iterator[Any]:
+        """The call's `BranchSession` objects, newest first. That class is not imported, as it needs SQLAlchemy."""
+        candidates = (getattr(each, "sync_session", each) for each in reversed(self.lent))
+        return (each for each in candidates if hasattr(each, "readded"))
 
     def fail(self, code: str, what: str) -> Refuse:
         """Records a mistake, and returns the refusal that names it. what: continues the function's name."""

@@ -2,6 +2,7 @@
 
 import argparse
 import importlib
+import logging
 import os
 import traceback
 from pathlib import Path
@@ -17,6 +18,8 @@ from ..prepared.database import Misconfigured
 from ..settings import SettingsError
 from ..sqlite.manager import SqliteManager, SqliteSettings
 from .arguments import read_dsn
+
+_log = logging.getLogger(__name__)
 
 
 def chosen_manager(arguments: argparse.Namespace, *, schema_at_every_start: bool = False) -> ResourceManager:
@@ -49,6 +52,8 @@ def _sqlite(arguments: argparse.Namespace, *, schema_at_every_start: bool) -> Sq
     file: Path = arguments.database
     if not file.parent.is_dir():
         raise SettingsError(f"cannot open {file.name}: {file.parent} is not a directory")
+    if not file.exists():  # a relative path means another file if the command runs in another directory
+        _log.info("%s does not exist, so the participant starts with a new database", file.absolute())
     settings = SqliteSettings(left_alone=frozenset(arguments.leave_alone))
     if schema_at_every_start:
         return SqliteManager(file, operations, schema=schema, settings=settings)

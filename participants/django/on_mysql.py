@@ -15,8 +15,10 @@ from asyncmy.constants import FIELD_TYPE
 from django.db.backends.base.operations import BaseDatabaseOperations
 from django.db.backends.utils import typecast_time
 
+from ..calls.caught_errors import WatchedStatement
 from ..calls.running import used_too_late
 from ..mariadb.branch import MariaDbBranch
+from ..mariadb.errors import is_contention
 from .async_bridge import Bridge
 from .driver import SAVEPOINT, Cursor, Driver, Result
 
@@ -125,7 +127,8 @@ def translated(error: Exception, driver: Any) -> Exception:
 
 async def _run(branch: MariaDbBranch, sql: str, parameters: Any) -> Result:
     _require_no_failure(branch)
-    rows = await branch.fetch(sql, parameters)
+    with WatchedStatement(branch, sql, parameters, is_contention):
+        rows = await branch.fetch(sql, parameters)
     done = _session(branch).outcome
     times = {at for at, column in enumerate(done.description or ()) if column[1] == FIELD_TYPE.TIME}
     if times:

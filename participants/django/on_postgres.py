@@ -193,7 +193,8 @@ async def _run(branch: PostgresBranch, sql: str, zone: str) -> TextResult:
     if zone and current != zone and not {current, zone} <= _UTC and (is_query or not _controls_transaction(sql)):
         await connection.execute(f"SET LOCAL TIME ZONE {Literal(zone).as_string()}")
     if is_query:
-        return await fetch_text(branch.driver_connection(sql), sql)
+        with branch.watch(sql, ()):
+            return await fetch_text(branch.driver_connection(sql), sql)
     return TextResult(await branch.execute(sql))
 
 

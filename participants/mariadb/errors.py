@@ -100,6 +100,11 @@ def code_of(error: BaseException) -> int:
     return MARIADB_CODES.get(first, first) if isinstance(first, int) else 0
 
 
+def is_contention(error: BaseException) -> bool:
+    """Whether a statement has failed because of other transactions, or has run out of time."""
+    return code_of(error) in HELD
+
+
 def is_loss(error: BaseException) -> bool:
     """Returns whether the error means a lost connection, in which case the last statement's outcome is unknown."""
     return isinstance(error, LOST) or code_of(error) in _LOSSES

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
+from ..calls.caught_errors import WatchedStatement
 from ..calls.rollbacks import RollbackGuard
 from ..calls.running import used_too_late
 from ..calls.sql_text import require_sql_text
@@ -12,7 +13,8 @@ from ..calls.tracking import block, lend, statement
 from ..events.event import Publishes
 from ..manager import BranchId
 from .advisory_locks import report_session_lock
-from .parameters import check_parameters
+from .errors import is_contention
+from .parameters import ParameterChecks
 from .savepoints import SavepointBlock, Savepoints
 from .sync_branch import SyncPostgresBranch, collected
 
@@ -55,6 +57,7 @@ class PostgresBranch(Publishes):
         "leaves",
         "locks",
         "notifies",
+        "parameters",
         "wrote",
     )
 
@@ -71,6 +74,8 @@ class PostgresBranch(Publishes):
         """The branch may hold an advisory lock or a table lock, neither of which gives it a transaction id."""
         self.notifies = False
         """The branch may have queued a notification, which gives it no transaction id either."""
+        self.parameters = ParameterChecks()
+        """For adapters."""
         self._begin_again = begin_again
         self._unused = True
         """The operation has run no statement yet, except for the savepoints of its sessions."""
@@ -106,8 +111,7 @@ class PostgresBranch(Publishes):
         require_sql_text(query)
         if self.must_come_first(query):
             return await self._execute_first(query, *arguments)
-        await check_parameters(self._live_connection(), query, [arguments])
-        tag = str(await self._savepoints.run(query, self._usable(query).execute, query, *arguments))
+        tag = str(await self._run("execute", query, arguments, [arguments]))
         self.wrote = self.wrote or _CHANGED.match(tag) is not None
         return tag
 
@@ -116,15 +120,13 @@ class PostgresBranch(Publishes):
         """Runs one statement for each of `rows`."""
         require_sql_text(query)
         rows = collected(rows)
-        await check_parameters(self._live_connection(), query, rows)
-        await self._savepoints.run(query, self._usable(query).executemany, query, rows)
+        await self._run("executemany", query, (rows,), rows)
 
     @statement
     async def fetch(self, query: str, *arguments: Any) -> list[Any]:
         """Runs a query, and returns all rows."""
         require_sql_text(query)
-        await check_parameters(self._live_connection(), query, [arguments])
-        rows: list[Any] = await self._savepoints.run(query, self._usable(query).fetch, query, *arguments)
+        rows: list[Any] = await self._run("fetch", query, arguments, [arguments])
         self._returned(query, bool(rows))
         return rows
 
@@ -132,8 +134,7 @@ class PostgresBranch(Publishes):
     async def fetchrow(self, query: str, *arguments: Any) -> Any:
         """Runs a query, and returns the first row, or None."""
         require_sql_text(query)
-        await check_parameters(self._live_connection(), query, [arguments])
-        row = await self._savepoints.run(query, self._usable(query).fetchrow, query, *arguments)
+        row = await self._run("fetchrow", query, arguments, [arguments])
         self._returned(query, row is not None)
         return row
 
@@ -156,7 +157,8 @@ class PostgresBranch(Publishes):
 
         require_sql_text(query)
         lend(self, self._connection, is_pooled=True)
-        prepared = await self._usable(query)._prepare(query, name=name, use_cache=True)  # noqa: SLF001
+        with self.watch(query, None):
+            prepared = await self._usable(query)._prepare(query, name=name, use_cache=True)  # noqa: SLF001
         return watched(prepared, self._savepoints)
 
     @overload
@@ -187,6 +189,10 @@ class PostgresBranch(Publishes):
         """For adapters: asyncpg's own connection, on which `query` is about to run. It must not concern savepoints."""
         return self._live_connection() if query is None else self._usable(query)
 
+    def watch(self, query: str, arguments: object) -> WatchedStatement:
+        """For adapters: a context manager to put around a statement, which notices if a lock timeout is ignored."""
+        return WatchedStatement(self, query, arguments, is_contention)
+
     def must_come_first(self, query: str) -> bool:
         """For adapters: whether no statement has run yet, and none may precede `query`, as with SET TRANSACTION."""
         return self._unused and _COMES_FIRST.match(query) is not None
@@ -205,6 +211,12 @@ class PostgresBranch(Publishes):
     def end(self) -> None:
         """Invalidates the branch after its operation has returned."""
         self._over = self.ended = True
+
+    async def _run(self, method: str, query: str, arguments: tuple[Any, ...], rows: Sequence[Any]) -> Any:
+        """Calls a method of the driver. rows: the same `arguments`, as rows of parameters."""
+        with self.watch(query, arguments):
+            await self.parameters.check(self._live_connection(), query, rows)
+            return await self._savepoints.run(query, getattr(self._usable(query), method), query, *arguments)
 
     async def _execute_first(self, query: str, *arguments: Any) -> str:
         """Runs a statement that must be the first in its transaction, and outside any savepoint."""

@@ -105,6 +105,11 @@ def refusal(error: Any) -> Refuse | None:
     return None
 
 
+def is_contention(error: BaseException) -> bool:
+    """Whether a statement has failed because of other transactions, or has run out of time."""
+    return getattr(error, "sqlstate", None) in HELD
+
+
 def is_loss(error: Any) -> bool:
     """Whether the server has closed the connection or failed as a whole, so that the outcome is unknown.
 

@@ -27,9 +27,8 @@ _NEVER_CHANGED: Final = frozenset({str, bytes, bool, type(None)})
 """Common types that are ruled out first, because a check against an abstract class is slow."""
 _REAL_HOLDS_UP_TO: Final = 10**6
 """PostgreSQL keeps six digits when it converts a `real` to `numeric`."""
-_DOUBLE_DIGITS: Final = 15
-"""The digits that PostgreSQL keeps when it converts a `double precision` to `numeric`."""
 _INTEGERS: Final = ("int2", "int4", "int8")
+_QUERY_SHOWN: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,36 +37,50 @@ class _Conversion:
 
     changes: whether the conversion changes a value, given the name of the session's time zone.
     warning: what to log about the change, if anything.
-    cast_shows_intent: a cast around the parameter turns the warning off.
+    intended_by: matches the type of a cast around the parameter that turns the warning off.
     """
 
     changes: Callable[[Any, str], bool]
     warning: str = ""
-    cast_shows_intent: bool = True
+    intended_by: str = ""
 
 
-async def check_parameters(connection: Any, query: str, rows: Sequence[Any], *, strict: bool = False) -> bool:
-    """Raises `ValueError` or logs a warning if asyncpg would change a value in one of the rows of parameters.
+class ParameterChecks:
+    """Checks the parameters of the statements in one transaction."""
 
-    Returns True if the connection's cached statements were outdated, and have been dropped.
-    strict: raise for every truncated fraction, and not only for factors.
-    """
-    values = _values_at_risk(rows)
-    if not values:
-        return False
-    zone = connection.get_settings().TimeZone
-    cached = _types(await connection._prepare(query, use_cache=True))  # noqa: SLF001
-    if not _changed(cached, values, zone):
-        return False
-    current = _types(await connection.prepare(query))
-    if current != cached:
-        await connection.reload_schema_state()
-    for number in _changed(current, values, zone):
-        if current[number] in _INTEGERS:
-            report_truncation(query, number, strict=strict)
-        else:
-            _warn_once(query, number, current[number])
-    return current != cached
+    __slots__ = ("_current_types",)
+
+    def __init__(self) -> None:
+        self._current_types: dict[str, dict[int, str]] = {}
+        """By statement. The transaction's table locks keep a migration from changing these types again."""
+
+    async def check(
+        self, connection: Any, query: str, rows: Sequence[Any], *, prepared: Any = None, strict: bool = False
+    ) -> bool:
+        """Raises `ValueError` or logs a warning if asyncpg would change a value in one of the rows of parameters.
+
+        Returns True if the statement is outdated. The connection's cached statements have then been dropped.
+        prepared: the statement that is about to run, unless that is the one in the connection's cache.
+        strict: raise for every truncated fraction, and not only for factors.
+        """
+        values = _values_at_risk(rows)
+        if not values:
+            return False
+        zone = connection.get_settings().TimeZone
+        cached = _types(prepared or await connection._prepare(query, use_cache=True))  # noqa: SLF001
+        changed = _changed(cached, values, zone)
+        if not changed:
+            return False
+        if query not in self._current_types:
+            # asyncpg never closes a named statement while its cache holds another one with the same text.
+            self._current_types[query] = _types(await connection.prepare(query, name=""))
+        current = self._current_types[query]
+        if current != cached:
+            await connection.reload_schema_state()
+            changed = _changed(current, values, zone)
+        for kind, numbers in changed.items():
+            _report(query, kind, numbers, strict=strict)
+        return current != cached
 
 
 def _values_at_risk(rows: Sequence[Any]) -> dict[int, list[Any]]:
@@ -78,7 +91,7 @@ def _values_at_risk(rows: Sequence[Any]) -> dict[int, list[Any]]:
             kind = type(value)
             if kind in _NEVER_CHANGED or (kind is int and abs(value) < _REAL_HOLDS_UP_TO):
                 continue
-            if isinstance(value, int | float | Decimal | date | Real):
+            if isinstance(value, int | float | Decimal | date | time | Real):
                 found[number].append(value)
     return found
 
@@ -94,19 +107,14 @@ def _types(prepared: Any) -> dict[int, str]:
     return {number: kind.name for number, kind in enumerate(prepared.get_parameters(), 1)}
 
 
-def _changed(types: dict[int, str], values: dict[int, list[Any]], zone: str) -> list[int]:
-    """The numbers of the parameters that have a value which their type would change."""
-    return [
-        number
-        for number, kind in types.items()
-        if number in values
-        and kind in _CONVERSIONS
-        and any(_CONVERSIONS[kind].changes(value, zone) for value in values[number])
-    ]
-
-
-def _exceeds_a_double(value: Any, _zone: str) -> bool:
-    return isinstance(value, int | Decimal) and len(Decimal(value).as_tuple().digits) > _DOUBLE_DIGITS
+def _changed(types: dict[int, str], values: dict[int, list[Any]], zone: str) -> dict[str, list[int]]:
+    """For each type, the numbers of the parameters that have a value which the type would change."""
+    found = defaultdict(list)
+    for number, kind in types.items():
+        conversion = _CONVERSIONS.get(kind)
+        if conversion is not None and any(conversion.changes(value, zone) for value in values.get(number, ())):
+            found[kind].append(number)
+    return found
 
 
 def _is_inexact_float(value: Any, _zone: str) -> bool:
@@ -145,32 +153,51 @@ def _zone_named(name: str) -> tzinfo | None:
 
 _CONVERSIONS: Final = {
     **dict.fromkeys(_INTEGERS, _Conversion(lambda value, _zone: is_fraction(value))),
-    # A floating-point column is expected to round, so these two only matter if the type is outdated.
+    # These three types are expected to change such values, which only matters if the type is outdated.
     "float4": _Conversion(lambda _value, _zone: True),
-    "float8": _Conversion(_exceeds_a_double),
+    "float8": _Conversion(lambda value, _zone: not isinstance(value, float)),
+    "time": _Conversion(lambda value, _zone: getattr(value, "tzinfo", None) is not None),
     "numeric": _Conversion(
         _is_inexact_float,
-        "is a float, but PostgreSQL expects numeric there. The driver sends the float's exact binary value, so 19.99 "
-        "becomes 19.98999..., and does not equal a stored 19.99. Pass a Decimal instead",
+        "is a float, but PostgreSQL expects numeric there. The driver sends the float's exact binary value, such as "
+        "19.98999... for 19.99. A column with a scale rounds that value, but a comparison does not. Pass a Decimal "
+        "instead",
+        intended_by=r"(?:numeric|decimal)\s*\(",
     ),
     "date": _Conversion(
         _is_more_than_a_date,
         "is a datetime, but PostgreSQL expects a date there, so the driver drops the time of day and any time zone. "
         "If you want that, pass a date instead. To keep the time, write CAST(... AS timestamp) around the parameter, "
         "or CAST(... AS timestamptz) if the value has a time zone",
+        intended_by=r"date\b",
     ),
     "timestamptz": _Conversion(
         _depends_on_the_zone,
         "has no time zone, but PostgreSQL expects timestamptz there. The driver assumes this process's time zone, "
         "which differs from the database session's. Pass a datetime with a time zone",
-        cast_shows_intent=False,
     ),
 }
 
 
+def _report(query: str, kind: str, numbers: list[int], *, strict: bool) -> None:
+    if kind in _INTEGERS:
+        for number in numbers:
+            report_truncation(query, number, strict=strict)
+    elif (conversion := _CONVERSIONS[kind]).warning:
+        unintended = set(numbers) - _cast_parameters(query, conversion.intended_by)
+        if unintended:
+            # A bulk INSERT has a different text for each number of rows, but always begins in the same way.
+            _warn_once(query[:_QUERY_SHOWN], min(unintended), conversion.warning)
+
+
+@lru_cache(maxsize=64)
+def _cast_parameters(query: str, to: str) -> set[int]:
+    """The numbers of the parameters that are cast to a type which the pattern `to` matches."""
+    if not to:
+        return set()
+    return set(map(int, re.findall(rf"\$(\d+)(?:\)?\s*::|\s+AS\s)\s*{to}", code_of(query), re.IGNORECASE)))
+
+
 @lru_cache(maxsize=1024)
-def _warn_once(query: str, number: int, kind: str) -> None:
-    conversion = _CONVERSIONS[kind]
-    is_cast = re.search(rf"\${number}\s*::|\bCAST\s*\(\s*\${number}\s+AS\b", code_of(query), re.IGNORECASE)
-    if conversion.warning and not (is_cast and conversion.cast_shows_intent):
-        _log.warning("in %.200r, parameter $%d %s", query, number, conversion.warning)
+def _warn_once(query: str, number: int, warning: str) -> None:
+    _log.warning("in %r, parameter $%d %s", query, number, warning)

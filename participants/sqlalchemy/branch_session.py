@@ -11,6 +11,7 @@ from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from ..calls.session_watch import merged_states
 from .readded import ReaddedObjects
 from .session_block import LOST_BY_CLOSE, SessionBlock
+from .stale_updates import overwritten_column
 
 
 class BranchSession(Session):
@@ -140,6 +141,16 @@ class BranchSession(Session):
 def _after_begin(session: BranchSession, transaction: SessionTransaction, _connection: Any) -> None:
     if transaction.parent is None:
         session.block.first_statement = session.block.guard.mark()
+
+
+@event.listens_for(BranchSession, "before_flush")
+def _before_flush(session: BranchSession, _context: Any, _instances: Any) -> None:
+    if (column := overwritten_column(session)) is not None:
+        loss = (
+            f"overwrote {column}, which had changed since the session loaded it, probably in a nested "
+            "branch.session(): pass the outer session to the helper, or call session.refresh() after the helper"
+        )
+        session.block.wait(session.block.note_possible_loss(loss))
 
 
 @event.listens_for(BranchSession, "after_flush")

@@ -17,10 +17,10 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, c
 from sqlalchemy.pool import NullPool
 from sqlalchemy.util import greenlet_spawn
 
+from ..calls.caught_errors import WatchedStatement
 from ..calls.rollbacks import RollbackGuard
 from ..calls.write_recognition import Effect, effect_of, effect_with_result
 from ..operations import Refuse
-from ..postgres.parameters import check_parameters
 from .branch_session import BranchSession
 from .factories import make_async_session, needs_final_commit
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
@@ -140,7 +140,7 @@ class AsyncpgConnection:
         """Runs one statement for each of `rows`."""
         self.block.guard.enter()
         if self.rejects_fractions:
-            await check_parameters(self._branch.driver_connection(), query, rows, strict=True)
+            await self._branch.parameters.check(self._branch.driver_connection(), query, rows, strict=True)
         await self._branch.executemany(query, rows)
 
     async def prepare(self, query: str, *, name: str | None = None) -> "_NestedStatement | _GuardedStatement":
@@ -151,17 +151,21 @@ class AsyncpgConnection:
         prepare = partial(decoding_json, self._connection, partial(self._branch.prepare, query, name=name))
 
         async def checked(prepared: _Decoder, arguments: Sequence[Any]) -> _Decoder:
-            connection = self._branch.driver_connection()
-            is_outdated = await check_parameters(connection, query, [arguments], strict=self.rejects_fractions)
+            is_outdated = await self._branch.parameters.check(
+                self._branch.driver_connection(), query, [arguments], prepared=prepared, strict=self.rejects_fractions
+            )
             return await prepare() if is_outdated else prepared
 
-        return _GuardedStatement(await prepare(), self.block.guard, effect_of(query), checked)
+        return _GuardedStatement(
+            await prepare(), self.block.guard, effect_of(query), checked, partial(self._branch.watch, query)
+        )
 
 
 class _GuardedStatement:
     """Reports each run of a statement to the guard. SQLAlchemy caches it, so the branch only sees the first.
 
     checked: checks the arguments, and returns the statement that is to run with them.
+    watch: returns a context manager for a run with the given arguments.
     """
 
     def __init__(
@@ -170,18 +174,21 @@ class _GuardedStatement:
         guard: RollbackGuard,
         effect: Effect,
         checked: Callable[[_Decoder, Sequence[Any]], Awaitable[_Decoder]],
+        watch: Callable[[object], WatchedStatement],
     ) -> None:
         self._prepared, self._guard, self._effect, self._checked = prepared, guard, effect, checked
+        self._watch = watch
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._prepared, name)
 
     async def fetch(self, *arguments: Any) -> Any:
         await self._guard.wait_to_use_branch()
-        self._prepared = await self._checked(self._prepared, arguments)
-        if self._effect is Effect.NONE:
-            return await self._prepared.fetch(*arguments)
-        return await self._guard.run_write(self._effect, self._prepared.fetch(*arguments), self._effect_given)
+        with self._watch(arguments):
+            self._prepared = await self._checked(self._prepared, arguments)
+            if self._effect is Effect.NONE:
+                return await self._prepared.fetch(*arguments)
+            return await self._guard.run_write(self._effect, self._prepared.fetch(*arguments), self._effect_given)
 
     def _effect_given(self, _rows: object) -> Effect | None:
         return effect_with_result(self._prepared.get_query(), self._prepared.get_statusmsg())

@@ -491,6 +491,28 @@ async def test_a_locked_row_is_a_retryable_refusal(box):
     assert isinstance(await box.step(take), Done)
 
 
+@on("postgres", "mariadb", "mysql")
+@pytest.mark.parametrize("nowait", [False, True])
+async def test_a_caught_lock_timeout_raises_an_alarm_unless_the_query_would_not_wait(box, nowait):
+    @box.operation
+    def hold(branch) -> None:
+        box.shows.filter(id=1).update(free=F("free") - 1)
+
+    @box.operation
+    def give_back(branch) -> None:
+        with contextlib.suppress(DatabaseError), transaction.atomic(box.alias):
+            box.shows.select_for_update(nowait=nowait).get(id=1)
+
+    await box.open(lock_within_s=1)
+    holder = box.gid()
+    assert isinstance(await box.send(Prepare, holder, hold), Prepared)
+    with recorded_alarms() as alarms:
+        answer = await box.step(give_back)
+    await box.send(Abort, holder)
+    assert isinstance(answer, Done)
+    assert ["caught a temporary database error" in alarm for alarm in alarms] == ([] if nowait else [True])
+
+
 LOCKING_QUERIES = {
     "model": lambda shows, _: shows(nowait=True).get(id=1).free,
     "without the key": lambda shows, _: shows(nowait=True).order_by("free", "id").values_list("free")[0][0],

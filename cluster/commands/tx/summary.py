@@ -19,6 +19,13 @@ from ..terminal import OK, print_json, table
 from .listing import pages
 
 HEADS: Final = ("PARTICIPANTS", "PROTOCOL", "COUNT", "DECIDED", "ENDED", "99 %", "BLOCKED", "ENDS")
+_COLUMNS: Final = """columns:
+  PROTOCOL  2pc includes TCC reservations and application-managed transactions
+  DECIDED   median time from the start to the decision, for committed transactions
+  ENDED     median time from the start until all branches have finished
+  99 %      99th percentile of the time that ENDED measures
+  BLOCKED   how many transactions aborted because one of these held a lock
+  ENDS      how many transactions had each outcome"""
 _RECENT: Final = 20_000
 """How many gids are kept, since the holder of a lock may have started later, and so have been read already."""
 _ENDS: Final = 4
@@ -106,9 +113,8 @@ def _quantile(times: Counter[float], part: float) -> float | None:
 def summary_arguments(command: argparse.ArgumentParser) -> None:
     """Adds the arguments of `outlast tx summary`."""
     command.set_defaults(run=with_nodes, work=summary, only_shows=True)
-    show_examples(
-        command, "outlast tx summary", "the protocol 2pc includes TCC reservations and application-managed transactions"
-    )
+    show_examples(command, "outlast tx summary")
+    command.epilog = f"{_COLUMNS}\n\n{command.epilog}"
 
 
 async def summary(arguments: argparse.Namespace, caller: Caller) -> int:

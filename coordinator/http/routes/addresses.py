@@ -38,8 +38,8 @@ _LINK_ERRORS: Final = {
     'step, or {"refused": "REASON"} to refuse it',
     "misplaced_field": 'send the refusal in the body, as {"refused": "REASON"}, not in the query string',
     "invalid_note": 'refused must be a short text that gives the reason, as in {"refused": "REASON"}',
-    "not_open": "this step is not waiting for an answer: it has already been answered, has been cancelled, or has not "
-    "begun yet",
+    "not_open": "this step is not waiting for an answer: it has already been answered, has timed out, has been "
+    "cancelled, or has not begun yet",
     "not_refusable": "this step can be completed, but not refused",
 }
 """Explanations for the holder of a link, by error code. They are fixed, so that they reveal nothing of the saga."""

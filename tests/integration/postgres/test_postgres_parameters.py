@@ -77,6 +77,7 @@ def process_in_utc_plus_one():
         ("real", "double precision", 0.1),
         ("double precision", "numeric", Decimal("1234567890.123456789")),
         ("double precision", "bigint", 2**53 + 1),
+        ("time", "timetz", datetime.fromisoformat("2026-05-05T12:00+05:00").timetz()),
         ("date", "timestamp", NOON),
         ("date", "timestamptz", NOON.replace(tzinfo=UTC)),
         ("date", "timestamptz", datetime.fromisoformat("2026-05-05T00:00+05:00")),
@@ -96,6 +97,8 @@ async def test_a_value_is_stored_whole_after_a_migration(bench, caplog, way, old
     [
         ("date", "$1", "UTC", NOON, NOON.date(), "drops the time of day"),
         ("date", "$1::date", "UTC", NOON, NOON.date(), None),
+        ("date", "($1)::date", "UTC", NOON, NOON.date(), None),
+        ("numeric", "$1::numeric", "UTC", 19.99, Decimal(f"{19.99:.50f}"), "Pass a Decimal"),
         ("date", "$1", "UTC", NOON.replace(hour=0), NOON.date(), None),
         ("date", "$1", "UTC", NOON.date(), NOON.date(), None),
         ("numeric", "$1", "UTC", 19.99, Decimal(f"{19.99:.50f}"), "Pass a Decimal"),
@@ -117,3 +120,57 @@ async def test_a_changed_value_is_reported_once(bench, caplog, column_type, expr
     assert [await write(value), await write(value)] == [stored, stored]
     reports = [message for message in caplog.messages if "parameter $1" in message]
     assert [warning in report for report in reports] == ([True] if warning else [])
+
+
+async def commit_operation(bench, function):
+    operations = Operations()
+    operations.operation("work")(function)
+    await bench.restart(operations)
+
+    async def run():
+        gid = bench.gid()
+        assert isinstance(await bench.prepare(gid, op="work"), Prepared)
+        await bench.commit(gid)
+
+    await run()
+    return run
+
+
+async def test_a_session_replaces_its_own_outdated_statement(bench):
+    """The second table's statement empties the connection's cache, but the session still holds the first table's."""
+
+    async def work(branch) -> None:
+        async with branch.session() as session:
+            for table, amount in (("sample", 0), ("other", Decimal("123456.78")), ("sample", Decimal("123456.78"))):
+                await session.execute(text(f"UPDATE {table} SET value = :amount"), {"amount": amount})
+
+    for table in ("sample", "other"):
+        await bench.other.execute(f"DROP TABLE IF EXISTS {table}; CREATE TABLE {table} AS SELECT 0::real value")
+    run_again = await commit_operation(bench, work)
+    await bench.other.execute("ALTER TABLE sample ALTER value TYPE numeric; ALTER TABLE other ALTER value TYPE numeric")
+    await run_again()
+    assert await (await bench.other.prepare("SELECT value FROM sample")).fetchval() == Decimal("123456.78")
+
+
+async def test_checking_a_statement_leaves_no_prepared_statement_behind(bench):
+    counts = []
+
+    async def work(branch) -> None:
+        await branch.execute("UPDATE account SET balance = $1::real WHERE name = 'ann'", 1.0)
+        counts.append(await branch.fetchval("SELECT count(*) FROM pg_prepared_statements WHERE statement ~ '::real W'"))
+
+    run_again = await commit_operation(bench, work)
+    for _ in range(5):
+        await run_again()
+    assert len(set(counts)) == 1
+
+
+async def test_a_statement_with_many_parameters_causes_one_warning(bench, caplog):
+    rows = ", ".join(f"(${number})" for number in range(1, 2001))
+
+    async def work(branch) -> None:
+        await branch.execute(f"INSERT INTO sample VALUES {rows}", *[19.99] * 2000)
+
+    await bench.other.execute("DROP TABLE IF EXISTS sample; CREATE TABLE sample(value numeric(6, 2))")
+    await commit_operation(bench, work)
+    assert caplog.text.count("Pass a Decimal") == 1

@@ -1,0 +1,233 @@
+"""An operation that commits without part of its work, through no error that it can see, raises an alarm."""
+
+from contextlib import suppress
+
+import asyncpg
+import pytest
+from sqlalchemy import text
+from sqlalchemy.exc import DBAPIError
+
+from outlast import Operations
+from outlast.participants.calls import running
+from tests.support.accounts import Account
+from tests.support.mariadb_bench import bench as mariadb_bench
+from tests.support.postgres_bench import bench as postgres_bench
+from tests.support.roles import PAY, run_as
+from tests.support.sqlite_bench import bench as sqlite_bench
+
+pytest_plugins = ["tests.support.postgres", "tests.support.mariadb_fixtures"]
+
+__all__ = ["mariadb_bench", "postgres_bench", "sqlite_bench"]
+
+
+@pytest.fixture
+def bench(request, monkeypatch):
+    monkeypatch.setattr(running, "_alarmed_s", {})
+    return request.getfixturevalue(f"{request.param}_bench")
+
+
+def on(*databases):
+    return pytest.mark.parametrize("bench", databases, indirect=True)
+
+
+def alarms(caplog):
+    return [message for message in caplog.messages if message.startswith("ALARM")]
+
+
+# ------------------------------------------------------------------------------------------------- caught lock timeouts
+
+LOCK_ANN = "SELECT 1 FROM account WHERE name = 'ann' FOR UPDATE"
+
+
+async def catches_in_a_savepoint(branch):
+    with suppress(Exception):
+        async with branch.transaction():
+            await branch.execute(PAY)
+
+
+async def catches_in_an_async_session(branch):
+    with suppress(Exception):
+        async with branch.session() as session:
+            (await session.get(Account, "ann")).balance -= 1
+
+
+def catches_in_a_session(branch):
+    with suppress(Exception), branch.session() as session:
+        session.get(Account, "ann", with_for_update=True).balance -= 1
+
+
+async def continues_with_another_row(branch):
+    for name in ("ann", "bob"):
+        with suppress(Exception):
+            async with branch.transaction():
+                await branch.execute("UPDATE account SET balance = balance - 1 WHERE name = $1", name)
+
+
+def uses_nowait(branch):
+    with suppress(DBAPIError), branch.session() as session:
+        session.get(Account, "ann", with_for_update={"nowait": True}).balance -= 1
+
+
+def sets_its_own_timeout(branch):
+    with suppress(DBAPIError), branch.session() as session:
+        session.execute(text("SET LOCAL lock_timeout = 10"))
+        session.execute(text(PAY))
+
+
+async def catches_another_error(branch):
+    with suppress(asyncpg.UniqueViolationError):
+        async with branch.transaction():
+            await branch.execute("INSERT INTO account VALUES ('bob', 1)")
+
+
+@on("postgres")
+@pytest.mark.parametrize(
+    ("function", "lock", "is_reported"),
+    [
+        (catches_in_a_savepoint, LOCK_ANN, True),
+        (catches_in_an_async_session, LOCK_ANN, True),
+        (catches_in_an_async_session, "LOCK account", True),
+        (catches_in_a_session, LOCK_ANN, True),
+        (continues_with_another_row, LOCK_ANN, True),
+        (uses_nowait, LOCK_ANN, False),
+        (sets_its_own_timeout, LOCK_ANN, False),
+        (catches_another_error, LOCK_ANN, False),
+    ],
+)
+async def test_a_caught_lock_timeout_is_reported_unless_it_was_expected(bench, caplog, function, lock, is_reported):
+    await bench.change(lock_within_s=0.05)
+    async with bench.other.transaction():
+        await bench.other.execute(lock)
+        assert await run_as(bench, "operation", function) is None
+    assert await bench.balance("ann") == 100
+    assert ["lock timeout" in alarm for alarm in alarms(caplog)] == ([True] if is_reported else [])
+
+
+@on("postgres")
+@pytest.mark.parametrize("lock", [LOCK_ANN, "LOCK account"])
+async def test_a_statement_that_succeeds_on_a_retry_is_not_reported(bench, caplog, lock):
+    async def retries(branch):
+        await catches_in_an_async_session(branch)
+        await bench.other.execute("ROLLBACK")
+        await catches_in_an_async_session(branch)
+
+    await bench.change(lock_within_s=0.05)
+    await bench.other.execute(f"BEGIN; {lock}")
+    assert await run_as(bench, "operation", retries) is None
+    assert (await bench.balance("ann"), alarms(caplog)) == (99, [])
+
+
+# ------------------------------------------------------------------------------------------------- nested sessions
+
+
+def charge_fee(branch, name="ann"):
+    with branch.session() as session:
+        session.get(Account, name, with_for_update=True).balance -= 1
+
+
+def uses_the_old_balance(branch, _session, ann):
+    charge_fee(branch)
+    ann.balance -= 10
+
+
+def changes_before_the_helper(branch, _session, ann):
+    ann.balance -= 10
+    charge_fee(branch)
+
+
+def refreshes(branch, session, ann):
+    charge_fee(branch)
+    session.refresh(ann)
+    ann.balance -= 10
+
+
+def updates_in_sql(branch, _session, ann):
+    charge_fee(branch)
+    ann.balance = Account.balance - 10
+
+
+def helps_another_account(branch, _session, ann):
+    charge_fee(branch, "bob")
+    ann.balance -= 10
+
+
+@on("sqlite", "postgres", "mariadb")
+@pytest.mark.parametrize(
+    ("habit", "balance", "is_reported"),
+    [
+        (uses_the_old_balance, 90, True),
+        (changes_before_the_helper, 90, True),
+        (refreshes, 89, False),
+        (updates_in_sql, 89, False),
+        (helps_another_account, 90, False),
+    ],
+)
+async def test_overwriting_the_update_of_a_nested_session_is_reported(bench, caplog, habit, balance, is_reported):
+    def work(branch):
+        with branch.session() as session:
+            habit(branch, session, session.get(Account, "ann", with_for_update=True))
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == balance
+    assert ["overwrote Account.balance" in alarm for alarm in alarms(caplog)] == ([True] if is_reported else [])
+
+
+@on("postgres")
+async def test_an_async_session_that_overwrites_a_nested_update_is_reported(bench, caplog):
+    async def work(branch):
+        async with branch.session() as session:
+            ann = await session.get(Account, "ann")
+            async with branch.session() as nested:
+                (await nested.get(Account, "ann")).balance -= 1
+            ann.balance -= 10
+
+    assert await run_as(bench, "operation", work) is None
+    assert ["overwrote Account.balance" in alarm for alarm in alarms(caplog)] == [True]
+
+
+@on("sqlite", "postgres")
+async def test_a_nested_update_that_was_rolled_back_is_not_reported(bench, caplog):
+    def work(branch):
+        with branch.session() as session:
+            ann = session.get(Account, "ann")
+            with suppress(KeyError), branch.transaction():
+                charge_fee(branch)
+                raise KeyError
+            ann.balance -= 10
+
+    assert await run_as(bench, "operation", work) is None
+    assert (await bench.balance("ann"), alarms(caplog)) == (90, [])
+
+
+# ------------------------------------------------------------------------------------------------- typed calls
+
+helpers = Operations("helpers")
+
+
+@helpers.operation
+def pay(branch, times: int = 1) -> None:
+    for _ in range(times):
+        branch.execute(PAY)
+
+
+def drops_the_call(_branch):
+    pay.call(times=1)
+
+
+def drops_a_call_with_unpacked_arguments(_branch):
+    pay.call(**dict.fromkeys(["times"], 1))
+
+
+def keeps_the_call(_branch):
+    plan = [pay.call(times=1)]
+    plan.append(pay.call())
+
+
+@on("sqlite")
+@pytest.mark.parametrize(
+    ("function", "is_reported"),
+    [(drops_the_call, True), (drops_a_call_with_unpacked_arguments, True), (keeps_the_call, False)],
+)
+async def test_a_typed_call_that_an_operation_drops_is_reported(bench, caplog, function, is_reported):
+    assert await run_as(bench, "operation", function) is None
+    assert ["pay did not run" in alarm for alarm in alarms(caplog)] == ([True] if is_reported else [])
