@@ -12,7 +12,7 @@ from outlast.coordinator.client.interface import Declaration
 from outlast.coordinator.client.results import TypedBranch
 from outlast.coordinator.reading.annotations import alternatives, bare_types, is_pydantic_field
 
-from .calls.dropped import will_ignore_result
+from .calls.dropped import UNSENT_CALL, will_ignore_result
 from .calls.running import current_call
 from .calls.started import Started
 from .calls.wrappers import hints_of, signature_of
@@ -77,11 +77,7 @@ class _TypedCall(Declaration[..., Any]):
         branch = super().__call__(*args, **kwargs)
         call = current_call.get()
         if call is not None and will_ignore_result(sys._getframe(1)):  # noqa: SLF001  # the documented name
-            what = (
-                f"used {self.name}.call(), which only builds a request, so {self.name} did not run. To run it in this "
-                "branch, call the function itself, with the branch as its first argument"
-            )
-            call.alarm(what, is_loss=True, fails_rehearsal=False)
+            call.alarm(f"discarded the result of {UNSENT_CALL}", is_loss=True, fails_rehearsal=False)
         return branch
 
 

@@ -35,7 +35,10 @@ from contextlib import _GeneratorContextManagerBase
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
+from outlast.coordinator.client.results import TypedBranch
+
 from .caught_errors import report_caught_errors
+from .dropped import UNSENT_CALL
 from .early_failures import report_early_failures, watch_for_failure
 from .generator_exit import watch_dropped_generators
 from .joining import wait_for_tasks
@@ -265,7 +268,7 @@ def _require_complete(call: RunningCall, value: object) -> None:
                 " or decorate the generator with contextmanager or asynccontextmanager",
             )
         not_entered(call, name)
-    for session in call.sessions():
+    for session in _sessions_of(call):
         if session.new or session.dirty or session.deleted:
             call.fail(
                 "not_entered", f"added or deleted an object after its session's block: do that inside `{with_of(call)}`"
@@ -277,11 +280,16 @@ def _require_complete(call: RunningCall, value: object) -> None:
         raise call.mistake
 
 
+def _sessions_of(call: RunningCall) -> list[Any]:
+    """The call's objects of the class `BranchSession`, which is not imported because its module needs SQLAlchemy."""
+    return [session for each in call.lent if hasattr(session := getattr(each, "sync_session", each), "readded")]
+
+
 def _report_unsaved_changes(call: RunningCall) -> None:
     """These are only alarms, because a program may change objects that it does not want to save."""
     if call.other_sessions is not None and (loss := call.other_sessions.loss()):
         call.alarm(loss, is_loss=True, fails_rehearsal=False)
-    for session in call.sessions():
+    for session in _sessions_of(call):
         if (column := session.changed_after_block()) is not None:
             what = (
                 f"changed {column} after the object's branch.session() block had ended, so the change was not saved. "
@@ -318,6 +326,8 @@ def _returned(planned: Call, call: RunningCall, value: object) -> Any:
     # An operation is refused for such a result, but the result of a compensation, confirm or cancel is ignored.
     if isinstance(value, Refuse):
         call.alarm("returned a Refuse instead of raising it", is_loss=True, fails_rehearsal=False)
+    elif isinstance(value, TypedBranch):
+        call.alarm(f"returned the result of {UNSENT_CALL}", is_loss=True, fails_rehearsal=False)
     elif type(value) in (map, filter):
         what = f"returned a {type(value).__name__} object, which runs nothing until it is iterated: use a for loop"
         call.alarm(what, is_loss=True, fails_rehearsal=False)

@@ -11,10 +11,11 @@ from types import TracebackType
 from typing import Final
 
 from .running import RunningCall, call_of
+from .write_recognition import code_of
 
 _NOWAIT: Final = re.compile(r"\bNOWAIT\b|\bWAIT\s+\d", re.IGNORECASE)
-_SETS_A_TIMEOUT: Final = re.compile(
-    r"(?:lock|lock_wait|statement)_timeout|max_(?:statement|execution)_time", re.IGNORECASE
+_OWN_TIMEOUT: Final = re.compile(
+    r"(?:\bSET\s+(?:LOCAL\s+|SESSION\s+)?|\bset_config\s*\(\s*')(lock|statement)_timeout\b", re.IGNORECASE
 )
 
 
@@ -22,15 +23,16 @@ class WatchedStatement:
     """A context manager around one statement of `branch`.
 
     arguments: the statement's parameters, or None while the statement is only being prepared.
-    is_contention: whether an error of the driver means that the statement may succeed later.
+    classify: returns "lock" or "statement" for those timeouts, "conflict" for an error such as a deadlock, and None for
+        an error that a retry would not cure.
     """
 
-    __slots__ = ("_arguments", "_branch", "_is_contention", "_sql")
+    __slots__ = ("_arguments", "_branch", "_classify", "_sql")
 
     def __init__(
-        self, branch: object, sql: str, arguments: object, is_contention: Callable[[BaseException], bool]
+        self, branch: object, sql: str, arguments: object, classify: Callable[[BaseException], str | None]
     ) -> None:
-        self._branch, self._sql, self._arguments, self._is_contention = branch, sql, arguments, is_contention
+        self._branch, self._sql, self._arguments, self._classify = branch, sql, arguments, classify
 
     def __enter__(self) -> None:
         pass
@@ -42,12 +44,13 @@ class WatchedStatement:
         if call is None:
             return
         if error is not None:
-            if not call.sets_timeouts and self._is_contention(error) and not _NOWAIT.search(sql):
+            kind = self._classify(error)
+            if kind is not None and kind not in call.own_timeouts and not _NOWAIT.search(code_of(sql)):
                 call.caught_errors[sql, repr(self._arguments)] = str(error).partition("\n")[0]
-        elif ("_time" in sql or "_TIME" in sql) and _SETS_A_TIMEOUT.search(sql):
-            call.sets_timeouts = True
-        elif call.caught_errors:  # the function may have retried the statement
-            call.caught_errors.pop((sql, repr(None)), None)
+        elif "_timeout" in sql or "_TIMEOUT" in sql:
+            call.own_timeouts.update(map(str.lower, _OWN_TIMEOUT.findall(sql)))
+        # After a failure to prepare the statement, nothing shows whether a later run is a retry or is for another row.
+        if error is None and call.caught_errors and self._arguments is not None:
             call.caught_errors.pop((sql, repr(self._arguments)), None)
 
 

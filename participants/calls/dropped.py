@@ -23,6 +23,11 @@ from .patching import Method, wrap_method
 
 _T = TypeVar("_T")
 
+UNSENT_CALL: Final = (
+    "an operation's .call(), which only builds a request, so that operation did not run. To run it in this branch, "
+    "call its function directly, with the branch as the first argument"
+)
+
 
 class _Latest:
     """Stores the attributes `start` and `stop` in one slot, so that it holds whichever was set last."""

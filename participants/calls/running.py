@@ -68,10 +68,10 @@ class RunningCall:
         "name",
         "other_sessions",
         "over",
+        "own_timeouts",
         "pooled",
         "reports_failed_tasks",
         "restarts",
-        "sets_timeouts",
         "task",
         "tasks",
         "tree",
@@ -111,8 +111,8 @@ class RunningCall:
         """The driver's connection, if it is in `lent`. Unlike the rest of `lent`, earlier calls have used it too."""
         self.caught_errors: dict[tuple[str, str], str] = {}
         """The error of each statement that failed under contention and has not succeeded since."""
-        self.sets_timeouts = False
-        """The function has set a lock or statement timeout of its own, so it expects such errors."""
+        self.own_timeouts: set[str] = set()
+        """The timeouts that the function has set itself, and therefore expects: "lock" and "statement"."""
         self.followed = FollowedTasks()
         self.task: asyncio.Task[Any] | None = None
         """The task that runs the function, on an async branch."""
@@ -127,11 +127,6 @@ class RunningCall:
         """The tasks that have failed, and whose exceptions the function may still retrieve."""
         self.reports_failed_tasks = False
         """The function has returned a result other than `Started`, and no such task has been reported yet."""
-
-    def sessions(self) -> Iterator[Any]:
-        """The call's `BranchSession` objects, newest first. That class is not imported, as it needs SQLAlchemy."""
-        candidates = (getattr(each, "sync_session", each) for each in reversed(self.lent))
-        return (each for each in candidates if hasattr(each, "readded"))
 
     def fail(self, code: str, what: str) -> Refuse:
         """Records a mistake, and returns the refusal that names it. what: continues the function's name."""

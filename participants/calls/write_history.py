@@ -52,13 +52,23 @@ class Writes(NamedTuple):
     is_committed: bool = False
 
 
+class Update(NamedTuple):
+    """A session's update of one attribute of an ORM object. position: as in `Writes`. old: the value it replaced."""
+
+    position: int
+    session: object
+    old: object
+
+
 class WriteHistory:
     """The writes that a rollback to a savepoint could still undo, and those that a rollback has lost."""
 
-    __slots__ = ("_writes", "delegating", "has_own_loop", "position", "running")
+    __slots__ = ("_updates", "_writes", "delegating", "has_own_loop", "position", "running")
 
     def __init__(self) -> None:
         self._writes: list[Writes] = []
+        self._updates: dict[object, Update] = {}
+        """The latest update of each attribute, oldest first."""
         self.position = 0
         """Grows with each savepoint and mark. Writes before the first savepoint need no record."""
         self.delegating: Blocks = ()
@@ -87,6 +97,12 @@ class WriteHistory:
         """Records writes, whose position must not be lower than that of earlier ones."""
         if not self._writes or self._writes[-1] != writes:
             self._writes.append(writes)
+
+    def note_update(self, attribute: object, session: object, old: object) -> Update | None:
+        """Records an update. Returns the previous one of the same attribute, unless that has been rolled back."""
+        previous = self._updates.pop(attribute, None)
+        self._updates[attribute] = Update(self.position, session, old)
+        return previous
 
     def settle(self) -> None:
         """Records the running statement, if any, as a write."""
@@ -121,6 +137,8 @@ class WriteHistory:
     def roll_back(self, position: int) -> list[Writes]:
         """Removes and returns the writes since the savepoint at `position`."""
         self.settle()
+        while self._updates and next(reversed(self._updates.values())).position >= position:
+            self._updates.popitem()
         undone = []
         while self._writes and self._writes[-1].position >= position:
             undone.append(self._writes.pop())

@@ -18,7 +18,7 @@ from django.db.backends.utils import typecast_time
 from ..calls.caught_errors import WatchedStatement
 from ..calls.running import used_too_late
 from ..mariadb.branch import MariaDbBranch
-from ..mariadb.errors import is_contention
+from ..mariadb.errors import kind_of_contention
 from .async_bridge import Bridge
 from .driver import SAVEPOINT, Cursor, Driver, Result
 
@@ -127,7 +127,7 @@ def translated(error: Exception, driver: Any) -> Exception:
 
 async def _run(branch: MariaDbBranch, sql: str, parameters: Any) -> Result:
     _require_no_failure(branch)
-    with WatchedStatement(branch, sql, parameters, is_contention):
+    with WatchedStatement(branch, sql, parameters, kind_of_contention):
         rows = await branch.fetch(sql, parameters)
     done = _session(branch).outcome
     times = {at for at, column in enumerate(done.description or ()) if column[1] == FIELD_TYPE.TIME}

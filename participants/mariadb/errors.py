@@ -100,9 +100,12 @@ def code_of(error: BaseException) -> int:
     return MARIADB_CODES.get(first, first) if isinstance(first, int) else 0
 
 
-def is_contention(error: BaseException) -> bool:
-    """Whether a statement has failed because of other transactions, or has run out of time."""
-    return code_of(error) in HELD
+def kind_of_contention(error: BaseException) -> str | None:
+    """Classifies a statement's error for `WatchedStatement`."""
+    code = code_of(error)
+    if code not in HELD:
+        return None
+    return {LOCK_TIMEOUT: "lock", STATEMENT_TIMEOUT: "statement"}.get(code, "conflict")
 
 
 def is_loss(error: BaseException) -> bool:

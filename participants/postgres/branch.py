@@ -13,7 +13,7 @@ from ..calls.tracking import block, lend, statement
 from ..events.event import Publishes
 from ..manager import BranchId
 from .advisory_locks import report_session_lock
-from .errors import is_contention
+from .errors import kind_of_contention
 from .parameters import ParameterChecks
 from .savepoints import SavepointBlock, Savepoints
 from .sync_branch import SyncPostgresBranch, collected
@@ -191,7 +191,7 @@ class PostgresBranch(Publishes):
 
     def watch(self, query: str, arguments: object) -> WatchedStatement:
         """For adapters: a context manager to put around a statement, which notices if a lock timeout is ignored."""
-        return WatchedStatement(self, query, arguments, is_contention)
+        return WatchedStatement(self, query, arguments, kind_of_contention)
 
     def must_come_first(self, query: str) -> bool:
         """For adapters: whether no statement has run yet, and none may precede `query`, as with SET TRANSACTION."""

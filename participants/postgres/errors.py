@@ -105,9 +105,12 @@ def refusal(error: Any) -> Refuse | None:
     return None
 
 
-def is_contention(error: BaseException) -> bool:
-    """Whether a statement has failed because of other transactions, or has run out of time."""
-    return getattr(error, "sqlstate", None) in HELD
+def kind_of_contention(error: BaseException) -> str | None:
+    """Classifies a statement's error for `WatchedStatement`."""
+    code = getattr(error, "sqlstate", None)
+    if code not in HELD:
+        return None
+    return {LOCK_TIMEOUT: "lock", STATEMENT_TIMEOUT: "statement"}.get(code, "conflict")
 
 
 def is_loss(error: Any) -> bool:

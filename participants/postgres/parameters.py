@@ -29,6 +29,7 @@ _REAL_HOLDS_UP_TO: Final = 10**6
 """PostgreSQL keeps six digits when it converts a `real` to `numeric`."""
 _INTEGERS: Final = ("int2", "int4", "int8")
 _QUERY_SHOWN: Final = 200
+_PLAIN_WRITE: Final = re.compile(r"\s*(?:insert|update|delete)\b", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +53,7 @@ class ParameterChecks:
 
     def __init__(self) -> None:
         self._current_types: dict[str, dict[int, str]] = {}
-        """By statement. The transaction's table locks keep a migration from changing these types again."""
+        """By statement, so that a loop of writes asks only once. Its table locks keep migrations out."""
 
     async def check(
         self, connection: Any, query: str, rows: Sequence[Any], *, prepared: Any = None, strict: bool = False
@@ -63,6 +64,8 @@ class ParameterChecks:
         prepared: the statement that is about to run, unless that is the one in the connection's cache.
         strict: raise for every truncated fraction, and not only for factors.
         """
+        if self._current_types and not _PLAIN_WRITE.match(query):
+            self._current_types.clear()  # the statement may alter a table, or change the search path
         values = _values_at_risk(rows)
         if not values:
             return False
@@ -71,7 +74,8 @@ class ParameterChecks:
         changed = _changed(cached, values, zone)
         if not changed:
             return False
-        if query not in self._current_types:
+        # Truncating a fraction does the most damage, so that decision never rests on an earlier answer.
+        if query not in self._current_types or not changed.keys().isdisjoint(_INTEGERS):
             # asyncpg never closes a named statement while its cache holds another one with the same text.
             self._current_types[query] = _types(await connection.prepare(query, name=""))
         current = self._current_types[query]

@@ -143,19 +143,15 @@ def _after_begin(session: BranchSession, transaction: SessionTransaction, _conne
         session.block.first_statement = session.block.guard.mark()
 
 
-@event.listens_for(BranchSession, "before_flush")
-def _before_flush(session: BranchSession, _context: Any, _instances: Any) -> None:
-    if (column := overwritten_column(session)) is not None:
-        loss = (
-            f"overwrote {column}, which had changed since the session loaded it, probably in a nested "
-            "branch.session(): pass the outer session to the helper, or call session.refresh() after the helper"
-        )
-        session.block.wait(session.block.note_possible_loss(loss))
-
-
 @event.listens_for(BranchSession, "after_flush")
 def _after_flush(session: BranchSession, _context: Any) -> None:
     session.note_changes()
+    if (column := overwritten_column(session)) is not None:
+        loss = (
+            f"overwrote {column}, which another branch.session() had changed since this session loaded it: use one "
+            "session for both changes, or call session.refresh() before the second change"
+        )
+        session.block.wait(session.block.note_possible_loss(loss))
 
 
 @event.listens_for(BranchSession, "transient_to_pending")

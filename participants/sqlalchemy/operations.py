@@ -140,7 +140,8 @@ class AsyncpgConnection:
         """Runs one statement for each of `rows`."""
         self.block.guard.enter()
         if self.rejects_fractions:
-            await self._branch.parameters.check(self._branch.driver_connection(), query, rows, strict=True)
+            with self._branch.watch(query, (rows,)):
+                await self._branch.parameters.check(self._branch.driver_connection(), query, rows, strict=True)
         await self._branch.executemany(query, rows)
 
     async def prepare(self, query: str, *, name: str | None = None) -> "_NestedStatement | _GuardedStatement":

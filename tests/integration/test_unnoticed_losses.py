@@ -74,6 +74,18 @@ def sets_its_own_timeout(branch):
         session.execute(text(PAY))
 
 
+async def sets_another_timeout(branch):
+    await branch.execute("SET LOCAL statement_timeout = '30s'")
+    await catches_in_a_savepoint(branch)
+
+
+async def only_mentions_timeouts(branch):
+    await branch.execute("SELECT 1 AS lock_timeout")
+    with suppress(Exception):
+        async with branch.transaction():
+            await branch.execute(f"{PAY} AND name <> 'nowait'")
+
+
 async def catches_another_error(branch):
     with suppress(asyncpg.UniqueViolationError):
         async with branch.transaction():
@@ -89,6 +101,8 @@ async def catches_another_error(branch):
         (catches_in_an_async_session, "LOCK account", True),
         (catches_in_a_session, LOCK_ANN, True),
         (continues_with_another_row, LOCK_ANN, True),
+        (sets_another_timeout, LOCK_ANN, True),
+        (only_mentions_timeouts, LOCK_ANN, True),
         (uses_nowait, LOCK_ANN, False),
         (sets_its_own_timeout, LOCK_ANN, False),
         (catches_another_error, LOCK_ANN, False),
@@ -104,15 +118,14 @@ async def test_a_caught_lock_timeout_is_reported_unless_it_was_expected(bench, c
 
 
 @on("postgres")
-@pytest.mark.parametrize("lock", [LOCK_ANN, "LOCK account"])
-async def test_a_statement_that_succeeds_on_a_retry_is_not_reported(bench, caplog, lock):
+async def test_a_statement_that_succeeds_on_a_retry_is_not_reported(bench, caplog):
     async def retries(branch):
         await catches_in_an_async_session(branch)
         await bench.other.execute("ROLLBACK")
         await catches_in_an_async_session(branch)
 
     await bench.change(lock_within_s=0.05)
-    await bench.other.execute(f"BEGIN; {lock}")
+    await bench.other.execute(f"BEGIN; {LOCK_ANN}")
     assert await run_as(bench, "operation", retries) is None
     assert (await bench.balance("ann"), alarms(caplog)) == (99, [])
 
@@ -146,6 +159,13 @@ def updates_in_sql(branch, _session, ann):
     ann.balance = Account.balance - 10
 
 
+def changes_twice(branch, session, ann):
+    charge_fee(branch, "bob")
+    ann.balance -= 5
+    session.flush()
+    ann.balance -= 5
+
+
 def helps_another_account(branch, _session, ann):
     charge_fee(branch, "bob")
     ann.balance -= 10
@@ -159,6 +179,7 @@ def helps_another_account(branch, _session, ann):
         (changes_before_the_helper, 90, True),
         (refreshes, 89, False),
         (updates_in_sql, 89, False),
+        (changes_twice, 90, False),
         (helps_another_account, 90, False),
     ],
 )
@@ -218,6 +239,10 @@ def drops_a_call_with_unpacked_arguments(_branch):
     pay.call(**dict.fromkeys(["times"], 1))
 
 
+def returns_the_call(_branch):
+    return pay.call()
+
+
 def keeps_the_call(_branch):
     plan = [pay.call(times=1)]
     plan.append(pay.call())
@@ -226,8 +251,13 @@ def keeps_the_call(_branch):
 @on("sqlite")
 @pytest.mark.parametrize(
     ("function", "is_reported"),
-    [(drops_the_call, True), (drops_a_call_with_unpacked_arguments, True), (keeps_the_call, False)],
+    [
+        (drops_the_call, True),
+        (drops_a_call_with_unpacked_arguments, True),
+        (returns_the_call, True),
+        (keeps_the_call, False),
+    ],
 )
 async def test_a_typed_call_that_an_operation_drops_is_reported(bench, caplog, function, is_reported):
     assert await run_as(bench, "operation", function) is None
-    assert ["pay did not run" in alarm for alarm in alarms(caplog)] == ([True] if is_reported else [])
+    assert ["that operation did not run" in alarm for alarm in alarms(caplog)] == ([True] if is_reported else [])

@@ -174,3 +174,15 @@ async def test_a_statement_with_many_parameters_causes_one_warning(bench, caplog
     await bench.other.execute("DROP TABLE IF EXISTS sample; CREATE TABLE sample(value numeric(6, 2))")
     await commit_operation(bench, work)
     assert caplog.text.count("Pass a Decimal") == 1
+
+
+@pytest.mark.parametrize("old_type", ["integer", "real"])
+async def test_an_operation_can_change_the_type_between_two_runs_of_a_statement(bench, old_type):
+    async def work(branch) -> None:
+        await branch.execute("UPDATE sample SET value = $1", Decimal("123456.78"))
+        await branch.execute("ALTER TABLE sample ALTER value TYPE numeric")
+        await branch.execute("UPDATE sample SET value = $1", Decimal("123456.78"))
+
+    await bench.other.execute(f"DROP TABLE IF EXISTS sample; CREATE TABLE sample AS SELECT 0::{old_type} value")
+    await commit_operation(bench, work)
+    assert await (await bench.other.prepare("SELECT value FROM sample")).fetchval() == Decimal("123456.78")
