@@ -9,7 +9,6 @@ from types import FunctionType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
 from outlast.coordinator.client.interface import Declaration
-from outlast.coordinator.client.results import TypedBranch
 from outlast.coordinator.reading.annotations import alternatives, bare_types, is_pydantic_field
 
 from .calls.dropped import UNSENT_CALL, will_ignore_result
@@ -73,12 +72,13 @@ class ImplementationDecorator(Protocol[P, R_co]):
 class _TypedCall(Declaration[..., Any]):
     """An operation's `call` attribute. The name suggests that it runs the operation, but it only builds a branch."""
 
-    def __call__(self, /, *args: Any, **kwargs: Any) -> TypedBranch[Any]:
-        branch = super().__call__(*args, **kwargs)
-        call = current_call.get()
-        if call is not None and will_ignore_result(sys._getframe(1)):  # noqa: SLF001  # the documented name
-            call.alarm(f"discarded the result of {UNSENT_CALL}", is_loss=True, fails_rehearsal=False)
-        return branch
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        request = super().__call__(*args, **kwargs)
+        if (call := current_call.get()) is not None:
+            call.latest_request = request
+            if will_ignore_result(sys._getframe(1)):  # noqa: SLF001  # the documented name
+                call.alarm(f"discarded the result of {UNSENT_CALL}", is_loss=True, fails_rehearsal=False)
+        return request
 
 
 def declaration_of(participant: str, name: str, function: Callable[..., Any]) -> Declaration[..., Any]:

@@ -35,8 +35,6 @@ from contextlib import _GeneratorContextManagerBase
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
-from outlast.coordinator.client.results import TypedBranch
-
 from .caught_errors import report_caught_errors
 from .dropped import UNSENT_CALL
 from .early_failures import report_early_failures, watch_for_failure
@@ -326,7 +324,7 @@ def _returned(planned: Call, call: RunningCall, value: object) -> Any:
     # An operation is refused for such a result, but the result of a compensation, confirm or cancel is ignored.
     if isinstance(value, Refuse):
         call.alarm("returned a Refuse instead of raising it", is_loss=True, fails_rehearsal=False)
-    elif isinstance(value, TypedBranch):
+    elif value is not None and value is call.latest_request:
         call.alarm(f"returned the result of {UNSENT_CALL}", is_loss=True, fails_rehearsal=False)
     elif type(value) in (map, filter):
         what = f"returned a {type(value).__name__} object, which runs nothing until it is iterated: use a for loop"

@@ -63,6 +63,7 @@ class RunningCall:
         "history",
         "in_batch",
         "in_thread",
+        "latest_request",
         "lent",
         "mistake",
         "name",
@@ -89,6 +90,8 @@ class RunningCall:
         self.other_sessions: OtherSessions | None = None
         self.created_started = False
         """The function or one of its helpers has called `Started()`."""
+        self.latest_request: object = None
+        """The latest result of an operation's `.call()`, which the function may mistake for that operation's result."""
         self.in_batch = False
         """The function handles one of several events that share the branch."""
         self.in_thread = False
