@@ -107,10 +107,10 @@ def refusal(error: Any) -> Refuse | None:
 
 def kind_of_contention(error: BaseException) -> str | None:
     """Classifies a statement's error for `WatchedStatement`."""
-    code = getattr(error, "sqlstate", None)
-    if code not in HELD:
+    state = getattr(error, "sqlstate", None)
+    if state not in HELD:
         return None
-    return {LOCK_TIMEOUT: "lock", STATEMENT_TIMEOUT: "statement"}.get(code, "conflict")
+    return {LOCK_TIMEOUT: "lock", STATEMENT_TIMEOUT: "statement"}.get(state, "conflict")
 
 
 def is_loss(error: Any) -> bool:
