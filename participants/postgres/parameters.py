@@ -56,12 +56,18 @@ class ParameterChecks:
         """By statement, so that a loop of writes asks only once. Its table locks keep migrations out."""
 
     async def check(
-        self, connection: Any, query: str, rows: Sequence[Any], *, prepared: Any = None, strict: bool = False
+        self,
+        connection: Any,
+        query: str,
+        rows: Sequence[Any],
+        *,
+        expected: dict[int, str] | None = None,
+        strict: bool = False,
     ) -> bool:
         """Raises `ValueError` or logs a warning if asyncpg would change a value in one of the rows of parameters.
 
         Returns True if the statement is outdated. The connection's cached statements have then been dropped.
-        prepared: the statement that is about to run, unless that is the one in the connection's cache.
+        expected: the `parameter_types` of the statement that will run, unless that is the connection's cached one.
         strict: raise for every truncated fraction, and not only for factors.
         """
         if self._current_types and not _PLAIN_WRITE.match(query):
@@ -70,21 +76,31 @@ class ParameterChecks:
         if not values:
             return False
         zone = connection.get_settings().TimeZone
-        cached = _types(prepared or await connection._prepare(query, use_cache=True))  # noqa: SLF001
-        changed = _changed(cached, values, zone)
+        if expected is None:
+            expected = parameter_types(await connection._prepare(query, use_cache=True))  # noqa: SLF001
+        changed = _changed(expected, values, zone)
         if not changed:
             return False
         # Truncating a fraction does the most damage, so that decision never rests on an earlier answer.
         if query not in self._current_types or not changed.keys().isdisjoint(_INTEGERS):
             # asyncpg never closes a named statement while its cache holds another one with the same text.
-            self._current_types[query] = _types(await connection.prepare(query, name=""))
+            # Hence the newline. An unnamed statement would replace the application's own unnamed statement.
+            self._current_types[query] = parameter_types(await connection.prepare(f"{query}\n"))
         current = self._current_types[query]
-        if current != cached:
+        if current != expected:
             await connection.reload_schema_state()
             changed = _changed(current, values, zone)
         for kind, numbers in changed.items():
             _report(query, kind, numbers, strict=strict)
-        return current != cached
+        return current != expected
+
+
+def parameter_types(prepared: Any) -> dict[int, str]:
+    """The type names of a statement's parameters, by number.
+
+    Call this right after preparing the statement. asyncpg raises once it has dropped a type from its cache.
+    """
+    return {number: kind.name for number, kind in enumerate(prepared.get_parameters(), 1)}
 
 
 def _values_at_risk(rows: Sequence[Any]) -> dict[int, list[Any]]:
@@ -105,10 +121,6 @@ def _items(row: Any) -> list[Any]:
     if isinstance(row, Mapping) or not (hasattr(row, "__len__") and hasattr(row, "__getitem__")):
         return []
     return [row[index] for index in range(len(row))]
-
-
-def _types(prepared: Any) -> dict[int, str]:
-    return {number: kind.name for number, kind in enumerate(prepared.get_parameters(), 1)}
 
 
 def _changed(types: dict[int, str], values: dict[int, list[Any]], zone: str) -> dict[str, list[int]]:

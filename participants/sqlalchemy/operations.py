@@ -21,6 +21,7 @@ from ..calls.caught_errors import WatchedStatement
 from ..calls.rollbacks import RollbackGuard
 from ..calls.write_recognition import Effect, effect_of, effect_with_result
 from ..operations import Refuse
+from ..postgres.parameters import parameter_types
 from .branch_session import BranchSession
 from .factories import make_async_session, needs_final_commit
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
@@ -150,16 +151,20 @@ class AsyncpgConnection:
             return _NestedStatement(self.block, nested[1], nested[2])
         self.block.guard.enter()
         prepare = partial(decoding_json, self._connection, partial(self._branch.prepare, query, name=name))
+        first = await prepare()
+        expected = parameter_types(first)
 
         async def checked(prepared: _Decoder, arguments: Sequence[Any]) -> _Decoder:
+            nonlocal expected
             is_outdated = await self._branch.parameters.check(
-                self._branch.driver_connection(), query, [arguments], prepared=prepared, strict=self.rejects_fractions
+                self._branch.driver_connection(), query, [arguments], expected=expected, strict=self.rejects_fractions
             )
-            return await prepare() if is_outdated else prepared
+            if is_outdated:
+                prepared = await prepare()
+                expected = parameter_types(prepared)
+            return prepared
 
-        return _GuardedStatement(
-            await prepare(), self.block.guard, effect_of(query), checked, partial(self._branch.watch, query)
-        )
+        return _GuardedStatement(first, self.block.guard, effect_of(query), checked, partial(self._branch.watch, query))
 
 
 class _GuardedStatement:

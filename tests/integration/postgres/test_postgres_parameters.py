@@ -152,7 +152,7 @@ async def test_a_session_replaces_its_own_outdated_statement(bench):
     assert await (await bench.other.prepare("SELECT value FROM sample")).fetchval() == Decimal("123456.78")
 
 
-async def test_checking_a_statement_leaves_no_prepared_statement_behind(bench):
+async def test_checking_a_statement_does_not_accumulate_prepared_statements(bench):
     counts = []
 
     async def work(branch) -> None:
@@ -162,7 +162,8 @@ async def test_checking_a_statement_leaves_no_prepared_statement_behind(bench):
     run_again = await commit_operation(bench, work)
     for _ in range(5):
         await run_again()
-    assert len(set(counts)) == 1
+    # asyncpg closes a discarded statement when it prepares the next one, which happens sooner in the first run.
+    assert len(set(counts[1:])) == 1
 
 
 async def test_a_statement_with_many_parameters_causes_one_warning(bench, caplog):
@@ -186,3 +187,32 @@ async def test_an_operation_can_change_the_type_between_two_runs_of_a_statement(
     await bench.other.execute(f"DROP TABLE IF EXISTS sample; CREATE TABLE sample AS SELECT 0::{old_type} value")
     await commit_operation(bench, work)
     assert await (await bench.other.prepare("SELECT value FROM sample")).fetchval() == Decimal("123456.78")
+
+
+async def test_a_session_repeats_a_statement_after_the_driver_has_forgotten_its_types(bench):
+    """A query that returns a record empties asyncpg's cache of types, which describes domains and arrays."""
+    mark = text("UPDATE sample SET stage = :stage, value = :value")
+    mark_and_return = text(f"{mark.text} RETURNING ROW(1, 2)")
+
+    async def work(branch) -> None:
+        async with branch.session() as session:
+            for number, statement in enumerate([mark, mark_and_return, mark, mark_and_return]):
+                await session.execute(statement, {"stage": "paid", "value": Decimal(number)})
+
+    await bench.other.execute(
+        "DROP TABLE IF EXISTS sample; DROP DOMAIN IF EXISTS stage; CREATE DOMAIN stage AS text;"
+        "CREATE TABLE sample AS SELECT 'new'::stage stage, 0::numeric value"
+    )
+    await commit_operation(bench, work)
+    assert await (await bench.other.prepare("SELECT value FROM sample WHERE stage = 'paid'")).fetchval() == 3
+
+
+async def test_checking_a_statement_leaves_the_unnamed_statement_alone(bench):
+    async def work(branch) -> None:
+        set_a = await branch.connection.prepare("UPDATE sample SET a = $1", name="")
+        await branch.execute("UPDATE sample SET b = $1", 0.5)
+        await set_a.fetch(2.0)
+
+    await bench.other.execute("DROP TABLE IF EXISTS sample; CREATE TABLE sample AS SELECT 0::real a, 0::real b")
+    await commit_operation(bench, work)
+    assert tuple(await (await bench.other.prepare("SELECT * FROM sample")).fetchrow()) == (2.0, 0.5)
