@@ -43,14 +43,14 @@ class WatchedStatement:
         call, sql = call_of(self._branch), self._sql
         if call is None:
             return
+        if "_timeout" in sql or "_TIMEOUT" in sql:
+            call.own_timeouts.update(map(str.lower, _OWN_TIMEOUT.findall(sql)))
         if error is not None:
             kind = self._classify(error)
             if kind is not None and kind not in call.own_timeouts and not _NOWAIT.search(code_of(sql)):
                 call.caught_errors[sql, repr(self._arguments)] = str(error).partition("\n")[0]
-        elif "_timeout" in sql or "_TIMEOUT" in sql:
-            call.own_timeouts.update(map(str.lower, _OWN_TIMEOUT.findall(sql)))
         # After a failure to prepare the statement, nothing shows whether a later run is a retry or is for another row.
-        if error is None and call.caught_errors and self._arguments is not None:
+        elif call.caught_errors and self._arguments is not None:
             call.caught_errors.pop((sql, repr(self._arguments)), None)
 
 

@@ -53,11 +53,11 @@ class Writes(NamedTuple):
 
 
 class Update(NamedTuple):
-    """A session's update of one attribute of an ORM object. position: as in `Writes`. old: the value it replaced."""
+    """A session's update of one attribute of an ORM object. position: as in `Writes`. new: the value it stored."""
 
     position: int
     session: object
-    old: object
+    new: object
 
 
 class WriteHistory:
@@ -68,7 +68,7 @@ class WriteHistory:
     def __init__(self) -> None:
         self._writes: list[Writes] = []
         self._updates: dict[object, Update] = {}
-        """The latest update of each attribute, oldest first."""
+        """The latest update under each key, oldest first."""
         self.position = 0
         """Grows with each savepoint and mark. Writes before the first savepoint need no record."""
         self.delegating: Blocks = ()
@@ -98,10 +98,10 @@ class WriteHistory:
         if not self._writes or self._writes[-1] != writes:
             self._writes.append(writes)
 
-    def note_update(self, attribute: object, session: object, old: object) -> Update | None:
-        """Records an update. Returns the previous one of the same attribute, unless that has been rolled back."""
-        previous = self._updates.pop(attribute, None)
-        self._updates[attribute] = Update(self.position, session, old)
+    def note_update(self, key: object, session: object, new: object) -> Update | None:
+        """Records an update. Returns the previous one with the same key, unless that has been rolled back."""
+        previous = self._updates.pop(key, None)
+        self._updates[key] = Update(self.position, session, new)
         return previous
 
     def settle(self) -> None:

@@ -2,8 +2,8 @@
 
 The sessions of an operation share one connection, so `FOR UPDATE` does not make one of them wait for another. If a
 helper's session subtracts a fee, the outer session still has the old balance in memory, and its flush erases the fee.
-The sign of that mistake is that two sessions replace the same old value. The check runs no SQL, because a query would
-be slow, and would run the application's listeners.
+The sign of that mistake is that two sessions replace the same old value, although no update between them has restored
+that value. The check runs no SQL, because a query would be slow, and would run the application's listeners.
 """
 
 from decimal import Decimal
@@ -29,7 +29,10 @@ def overwritten_column(session: Session) -> str | None:
             new = state.dict.get(name)
             if type(new) not in _NUMBERS or (old is not None and type(old) not in _NUMBERS) or new == old:
                 continue
-            earlier = call.history.note_update((state.key, name), session, old)
-            if earlier is not None and earlier.session is not session and earlier.old == old:
+            latest = call.history.note_update((state.key, name), session, new)
+            from_same_value = call.history.note_update((state.key, name, old), session, new)
+            if latest is None or latest.session is session or latest.new == old:
+                continue
+            if from_same_value is not None and from_same_value.session is not session:
                 found = f"{state.class_.__name__}.{name}"
     return found

@@ -74,6 +74,12 @@ def sets_its_own_timeout(branch):
         session.execute(text(PAY))
 
 
+async def sets_its_own_timeout_in_the_same_script(branch):
+    with suppress(asyncpg.LockNotAvailableError):
+        async with branch.transaction():
+            await branch.execute(f"SET LOCAL lock_timeout = 10; {PAY}")
+
+
 async def sets_another_timeout(branch):
     await branch.execute("SET LOCAL statement_timeout = '30s'")
     await catches_in_a_savepoint(branch)
@@ -105,6 +111,7 @@ async def catches_another_error(branch):
         (only_mentions_timeouts, LOCK_ANN, True),
         (uses_nowait, LOCK_ANN, False),
         (sets_its_own_timeout, LOCK_ANN, False),
+        (sets_its_own_timeout_in_the_same_script, LOCK_ANN, False),
         (catches_another_error, LOCK_ANN, False),
     ],
 )
@@ -133,13 +140,25 @@ async def test_a_statement_that_succeeds_on_a_retry_is_not_reported(bench, caplo
 # ------------------------------------------------------------------------------------------------- nested sessions
 
 
-def charge_fee(branch, name="ann"):
+def charge_fee(branch, name="ann", fee=1):
     with branch.session() as session:
-        session.get(Account, name, with_for_update=True).balance -= 1
+        session.get(Account, name, with_for_update=True).balance -= fee
 
 
 def uses_the_old_balance(branch, _session, ann):
     charge_fee(branch)
+    ann.balance -= 10
+
+
+def charges_two_fees(branch, _session, ann):
+    charge_fee(branch)
+    charge_fee(branch)
+    ann.balance -= 10
+
+
+def refunds_each_fee(branch, _session, ann):
+    for fee in (1, -1, 1, -1):
+        charge_fee(branch, fee=fee)
     ann.balance -= 10
 
 
@@ -177,6 +196,8 @@ def helps_another_account(branch, _session, ann):
     [
         (uses_the_old_balance, 90, True),
         (changes_before_the_helper, 90, True),
+        (charges_two_fees, 90, True),
+        (refunds_each_fee, 90, False),
         (refreshes, 89, False),
         (updates_in_sql, 89, False),
         (changes_twice, 90, False),
