@@ -16,6 +16,7 @@ from ..calls.placement import Placement, placement_of
 from ..calls.running import OutsideWrites, RunningCall
 from ..calls.thread_pool import ThreadPool
 from ..calls.threaded import NEEDS_THE_LOOP, ThreadedCall
+from ..calls.unraised_refusals import NOT_RAISED, UnraisedRefusals
 from ..manager import BranchId
 from .missing_awaits import require_awaits
 
@@ -39,7 +40,10 @@ class MethodCaller:
         if name not in self._placements:
             self._placements[name] = placement_of(method, self._threads)
         call = RunningCall(f"{type(owner).__name__}.{name}", key, OutsideWrites.DECLARED)
-        with require_awaits(call, owner, method, (key, *arguments)):
+        with (
+            require_awaits(call, owner, method, (key, *arguments)),
+            UnraisedRefusals(lambda: call.alarm(NOT_RAISED, is_loss=True)),
+        ):
             value = NEEDS_THE_LOOP
             if (placement := self._placements[name]) is not None and not placement.on_loop:
                 value = await self._in_thread(ThreadedCall(call, placement), key, lambda: method(key, *arguments))

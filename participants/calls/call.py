@@ -20,6 +20,8 @@
     leaves unsaved changes in a session of its own                raises an alarm (see `other_sessions`)
     catches a lock timeout, and does not repeat the statement     raises an alarm (see `caught_errors`)
     is a generator function, also under `contextmanager`          is_generator
+    creates a `Refuse` without `raise`                            not_raised, or an alarm (see `unraised_refusals`)
+    returns False                                                 logs a warning, once for each function
     returns a `Refuse`, or a lazy `map` or `filter`               raises an alarm
     returns an unfinished future that the call does not await     raises an alarm (see `returned_futures`)
 
@@ -29,9 +31,11 @@ delay the answer. Only tasks that have already run a statement are waited for th
 
 import asyncio
 import inspect
+import logging
 import sys
 from collections.abc import Callable
 from contextlib import _GeneratorContextManagerBase
+from functools import cache
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
@@ -58,6 +62,9 @@ from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
 from .started import Started, check_completion
 from .threaded import NEEDS_THE_LOOP, ThreadedCall, awaited_after_thread, no_thread
 from .tracking import not_entered, with_of
+from .unraised_refusals import NOT_RAISED, UnraisedRefusals
+
+_log = logging.getLogger(__name__)
 
 _CANCEL_WITHIN_S: Final = 1.0
 """How long a failed call waits for the statement that it cancels in another task."""
@@ -92,7 +99,8 @@ class Call(NamedTuple):
         token = current_call.set(call)
         calls_by_branch[id(call.branch)] = call
         try:
-            value = self.function(branch)
+            with self._watch_refusals(call):
+                value = self.function(branch)
             if inspect.iscoroutine(value):
                 value.close()
             if inspect.isawaitable(value):
@@ -118,7 +126,8 @@ class Call(NamedTuple):
         try:
             deadline_s = asyncio.get_running_loop().time() + within_s
             async with asyncio.timeout_at(deadline_s):
-                value = await self._completed(call, deadline_s)
+                with self._watch_refusals(call):
+                    value = await self._completed(call, deadline_s)
         except Exception as error:  # noqa: BLE001
             await _cancel_statement(call)
             _raise_mistake(call, error)
@@ -131,6 +140,12 @@ class Call(NamedTuple):
         call = RunningCall(self.name, branch, self.writes)
         call.in_batch = self.in_batch
         return call
+
+    def _watch_refusals(self, call: RunningCall) -> UnraisedRefusals:
+        if self.writes is OutsideWrites.REFUSED:
+            return UnraisedRefusals(lambda: call.fail("not_raised", NOT_RAISED))
+        # A failure would be retried forever, or would not undo what the function goes on to do outside its branch.
+        return UnraisedRefusals(lambda: call.alarm(NOT_RAISED, is_loss=True))
 
     async def _completed(self, call: RunningCall, deadline_s: float) -> Any:
         references = sys.getrefcount(call.branch)
@@ -314,6 +329,16 @@ def _raise_mistake(call: RunningCall, error: Exception) -> None:
         raise call.mistake from error
 
 
+@cache
+def _warn_of_false(name: str) -> None:
+    """Warns once for each function, because False can be a valid result, as of `is_in_stock`."""
+    _log.warning(
+        "%s returned False, which counts as success. To report a failure, raise Refuse. If False is a valid result, "
+        "ignore this warning",
+        name,
+    )
+
+
 def _returned(planned: Call, call: RunningCall, value: object) -> Any:
     report_caught_errors(call)
     if isinstance(value, Started):
@@ -321,6 +346,8 @@ def _returned(planned: Call, call: RunningCall, value: object) -> Any:
         call.failed_tasks.clear()
         _report_outside_work(call, value)
         return value
+    if value is False:
+        _warn_of_false(call.name)
     # An operation is refused for such a result, but the result of a compensation, confirm or cancel is ignored.
     if isinstance(value, Refuse):
         call.alarm("returned a Refuse instead of raising it", is_loss=True, fails_rehearsal=False)

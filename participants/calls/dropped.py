@@ -92,13 +92,18 @@ def is_ignored_result() -> bool:
 
 def will_ignore_result(frame: FrameType) -> bool:
     """Whether the call that `frame` is making stands alone as a statement."""
-    return frame.f_lasti in _calls_with_ignored_results(frame.f_code)
+    return discarding_offset(frame) is not None
+
+
+def discarding_offset(frame: FrameType) -> int | None:
+    """The offset of the instruction that will discard the result of such a call. None for any other call."""
+    return _calls_with_ignored_results(frame.f_code).get(frame.f_lasti)
 
 
 @lru_cache(maxsize=256)
-def _calls_with_ignored_results(code: CodeType) -> frozenset[int]:
+def _calls_with_ignored_results(code: CodeType) -> dict[int, int]:
     pairs = pairwise(dis.get_instructions(code))
-    return frozenset(last.offset for last, each in pairs if each.offset in _ignored_results(code))
+    return {last.offset: each.offset for last, each in pairs if each.offset in _ignored_results(code)}
 
 
 @lru_cache(maxsize=256)

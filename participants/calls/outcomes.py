@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from .unraised_refusals import watch_new_refusal
+
 _REASON_LIMIT: Final = 500
 """The maximum number of characters in a refusal's reason."""
 
@@ -19,6 +21,7 @@ class Refuse(Exception):
         # The reason may quote a lone surrogate from a payload, which no database can store.
         self.reason = text[:_REASON_LIMIT].encode(errors="replace").decode()
         self.retryable = bool(retryable)  # the coordinator rejects a vote with None or 1
+        watch_new_refusal(self)
 
 
 def ungrouped(error: BaseException) -> BaseException:

@@ -10,27 +10,14 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from outlast import Refuse
-from outlast.participants.calls import running
 from outlast.participants.sqlalchemy import on_sqlite
 from tests.support.accounts import Account
-from tests.support.mariadb_bench import bench as mariadb_bench
-from tests.support.postgres_bench import bench as postgres_bench
+from tests.support.any_bench import bench, mariadb_bench, on, postgres_bench, sqlite_bench
 from tests.support.roles import PAY, run_as
-from tests.support.sqlite_bench import bench as sqlite_bench
 
 pytest_plugins = ["tests.support.postgres", "tests.support.mariadb_fixtures"]
 
-__all__ = ["mariadb_bench", "postgres_bench", "sqlite_bench"]
-
-
-@pytest.fixture
-def bench(request, monkeypatch):
-    monkeypatch.setattr(running, "_alarmed_s", {})
-    return request.getfixturevalue(f"{request.param}_bench")
-
-
-def on(*databases):
-    return pytest.mark.parametrize("bench", databases, indirect=True)
+__all__ = ["bench", "mariadb_bench", "postgres_bench", "sqlite_bench"]
 
 
 async def committed(bench, function):

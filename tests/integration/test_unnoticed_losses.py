@@ -8,30 +8,13 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 
 from outlast import Operations
-from outlast.participants.calls import running
 from tests.support.accounts import Account
-from tests.support.mariadb_bench import bench as mariadb_bench
-from tests.support.postgres_bench import bench as postgres_bench
+from tests.support.any_bench import alarms, bench, mariadb_bench, on, postgres_bench, sqlite_bench
 from tests.support.roles import PAY, run_as
-from tests.support.sqlite_bench import bench as sqlite_bench
 
 pytest_plugins = ["tests.support.postgres", "tests.support.mariadb_fixtures"]
 
-__all__ = ["mariadb_bench", "postgres_bench", "sqlite_bench"]
-
-
-@pytest.fixture
-def bench(request, monkeypatch):
-    monkeypatch.setattr(running, "_alarmed_s", {})
-    return request.getfixturevalue(f"{request.param}_bench")
-
-
-def on(*databases):
-    return pytest.mark.parametrize("bench", databases, indirect=True)
-
-
-def alarms(caplog):
-    return [message for message in caplog.messages if message.startswith("ALARM")]
+__all__ = ["bench", "mariadb_bench", "postgres_bench", "sqlite_bench"]
 
 
 # ------------------------------------------------------------------------------------------------- caught lock timeouts

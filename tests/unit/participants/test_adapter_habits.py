@@ -225,6 +225,16 @@ async def test_a_hanging_search_delays_only_one_refusal(opened, monkeypatch):
         assert adapter.searches == 1
 
 
+async def test_a_forgotten_raise_is_reported(opened, caplog):
+    class Forgetting(Blind):
+        def do(self, branch, payload):
+            Refuse("declined")
+
+    async with opened(Forgetting) as adapter:
+        assert isinstance(await adapter.send(Do), Done)
+    assert "Forgetting.do created a Refuse without raising it" in caplog.text
+
+
 async def test_an_ordinary_step_that_returns_a_refusal_is_compensated(opened):
     async with opened(Returning) as adapter:
         adapter.result, adapter.received = Refuse("timeout"), "not called"

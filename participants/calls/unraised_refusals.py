@@ -1,0 +1,64 @@
+"""Notices a forgotten `raise`: a statement that only creates a `Refuse`, after which the function simply continues."""
+
+import sys
+import weakref
+from collections.abc import Callable
+from contextvars import ContextVar, Token
+from functools import partial
+from types import CodeType, FrameType
+from typing import Final
+
+from .dropped import discarding_offset
+
+NOT_RAISED: Final = "created a Refuse without raising it, and kept running: write `raise Refuse(...)`"
+
+
+class UnraisedRefusals:
+    """A context manager that calls `report` whenever code in its block has forgotten a `raise`."""
+
+    __slots__ = ("_report", "_suspect", "_token")
+    _token: "Token[UnraisedRefusals | None]"
+
+    def __init__(self, report: Callable[[], object]) -> None:
+        self._report: Callable[[], object] | None = report
+        self._suspect: weakref.ref[Exception] | None = None
+
+    def __enter__(self) -> None:
+        self._token = _current.set(self)
+
+    def __exit__(self, *_details: object) -> None:
+        self._report = self._suspect = None  # a task that outlives the block still has its context
+        _current.reset(self._token)
+
+    def suspect(self, refusal: Exception, code: CodeType, offset: int) -> None:
+        """Reports `refusal` if the instruction at `offset`, which discards a call's result, destroys it.
+
+        That distinguishes `Refuse(reason)` from a statement such as `errors.extend(map(Refuse, reasons))`.
+        """
+        self._suspect = weakref.ref(refusal, partial(self._destroyed, code, offset))
+
+    def _destroyed(self, code: CodeType, offset: int, _reference: object) -> None:
+        frame = sys._getframe().f_back  # noqa: SLF001  # the documented name
+        if self._report is not None and frame is not None and frame.f_code is code and frame.f_lasti == offset:
+            self._report()
+
+
+_current: Final[ContextVar[UnraisedRefusals | None]] = ContextVar("outlast_unraised_refusals", default=None)
+
+
+def watch_new_refusal(refusal: Exception) -> None:
+    """Called by the constructor of `Refuse`."""
+    if (watcher := _current.get()) is None:
+        return
+    frame: FrameType | None = sys._getframe(2)  # noqa: SLF001  # the documented name
+    while frame is not None and _initializes(frame, refusal):
+        frame = frame.f_back
+    if frame is not None and (offset := discarding_offset(frame)) is not None:
+        watcher.suspect(refusal, frame.f_code, offset)
+
+
+def _initializes(frame: FrameType, refusal: Exception) -> bool:
+    """Whether `frame` runs the constructor of a subclass, whose `super().__init__(reason)` is a statement too."""
+    code = frame.f_code
+    is_constructor = code.co_name in ("__init__", "__post_init__") and code.co_argcount > 0
+    return is_constructor and frame.f_locals.get(code.co_varnames[0]) is refusal
