@@ -24,6 +24,7 @@
     variable_loads       reads from bytecode what a function does with its variables
     rollbacks            notices when the rollback of a block undoes other code's work
     caught_errors        notices a function that catches a lock timeout and returns normally
+    unraised_refusals    notices a `Refuse` that is created without `raise`
     write_history        records which blocks each write was made in
     write_recording      adds statements and events to that record
     generator_exit       tells whether a generator is being closed
