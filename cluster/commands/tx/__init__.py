@@ -45,7 +45,7 @@ from .abort import abort_arguments
 from .acknowledge import acknowledge_arguments
 from .address import address_arguments
 from .give_up import give_up_arguments
-from .listing import attempts_with_key, listing_arguments, mention_latest_attempt
+from .listing import by_gid_or_key, listing_arguments
 from .output import PATIENCE_S, a_gid, a_key, is_saga, not_yet, path_to, print_as_asked, reason_of
 from .resolve import resolve_arguments
 from .summary import summary_arguments
@@ -296,18 +296,8 @@ async def show(arguments: argparse.Namespace, caller: Caller) -> int:
             "GET", path_to(gid, query), within_s=PATIENCE_S + _DEFAULT_TIMEOUT_S, try_s=_DEFAULT_TIMEOUT_S + _MARGIN_S
         )
 
-    answer = await get(arguments.gid)
-    if answer.status == 404:  # a key such as order-17-2 looks like a gid, so the form does not tell them apart
-        try:
-            attempts = await attempts_with_key(caller, arguments.gid)
-        except Refusal as refusal:
-            if refusal.args[0].code == "forgotten":
-                raise  # the text is a known key
-            raise Refusal(answer, f"; the search by key failed too: {refusal.args[0].trouble}") from refusal
-        if not attempts:
-            raise Refusal(answer, ". No transaction has this idempotency key. To search, use `outlast tx list --text`")
-        mention_latest_attempt(arguments.gid, attempts)
-        answer = await get(attempts[-1]["gid"])
+    hint = ". No transaction has this idempotency key. To search, use `outlast tx list --text`"
+    answer = await by_gid_or_key(caller, arguments.gid, get, if_unknown=hint)
     txn = transaction(answer)
     print_as_asked(arguments, txn)
     return OK if answer.status == 200 else not_yet(txn)
@@ -320,7 +310,7 @@ def _complete_arguments(command: argparse.ArgumentParser) -> None:
         """outlast tx complete local-abcd-2-17 parcel --result '{"tracking":"T-17"}'""",
         "outlast tx complete local-abcd-2-17 parcel --refused 'no courier goes there'",
     )
-    command.add_argument("gid", type=a_gid)
+    command.add_argument("gid", type=a_gid, help="the saga's gid, or its idempotency key")
     command.add_argument("branch", type=a_text, metavar="BRANCH", help="the name of the step")
     how = command.add_mutually_exclusive_group()
     how.add_argument("--result", metavar="JSON", help="approve the step with this result, which later steps can use")
@@ -336,10 +326,14 @@ async def complete(arguments: argparse.Namespace, caller: Caller) -> int:
         body["refused"] = arguments.refused
     elif arguments.result is not None:
         body["result"] = _value(arguments.result, "--result", "the result")
-    path = path_to(arguments.gid, f"/branches/{quote(arguments.branch, safe='')}/complete")
-    answer = await caller.anywhere("POST", path, body=body, within_s=PATIENCE_S)
-    print_as_asked(arguments, transaction(answer))
+
+    async def post(gid: str) -> ApiResponse:
+        path = path_to(gid, f"/branches/{quote(arguments.branch, safe='')}/complete")
+        return await caller.anywhere("POST", path, body=body, within_s=PATIENCE_S)
+
+    txn = transaction(await by_gid_or_key(caller, arguments.gid, post))
+    print_as_asked(arguments, txn)
     if looks_like_refusal(body.get("result")):
-        warning = approval_warning(arguments.gid, arguments.branch, remedy="use --refused REASON instead")
+        warning = approval_warning(txn["gid"], arguments.branch, remedy="use --refused REASON instead")
         complain(f"warning: {warning}", OK)
     return OK

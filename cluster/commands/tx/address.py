@@ -5,12 +5,13 @@ from urllib.parse import quote
 
 from outlast.participants.cli.argument_types import a_text
 
-from ...http_client import Caller
+from ...http_client import ApiResponse, Caller
 from ...response_checks import ADDRESS, checked
 from ..nodes import with_nodes
 from ..options import show_examples
 from ..terminal import OK, print_json
 from ..times import a_duration
+from .listing import by_gid_or_key
 from .output import PATIENCE_S, a_gid, path_to
 
 
@@ -18,7 +19,7 @@ def address_arguments(command: argparse.ArgumentParser) -> None:
     """Adds the arguments of `outlast tx address`."""
     command.set_defaults(run=with_nodes, work=address, only_shows=True)
     show_examples(command, "outlast tx address local-abcd-2-17 approval --valid 3d")
-    command.add_argument("gid", type=a_gid)
+    command.add_argument("gid", type=a_gid, help="the saga's gid, or its idempotency key")
     command.add_argument("branch", type=a_text, metavar="BRANCH", help="the name of the step")
     command.add_argument(
         "--valid",
@@ -31,9 +32,12 @@ def address_arguments(command: argparse.ArgumentParser) -> None:
 
 async def address(arguments: argparse.Namespace, caller: Caller) -> int:
     """Create and print a signed link for a step."""
-    path = path_to(arguments.gid, f"/branches/{quote(arguments.branch, safe='')}/address")
-    answer = await caller.anywhere("POST", path, body={"valid_s": arguments.valid}, within_s=PATIENCE_S)
-    made = checked(answer, ADDRESS, "a signed link")
+
+    async def post(gid: str) -> ApiResponse:
+        path = path_to(gid, f"/branches/{quote(arguments.branch, safe='')}/address")
+        return await caller.anywhere("POST", path, body={"valid_s": arguments.valid}, within_s=PATIENCE_S)
+
+    made = checked(await by_gid_or_key(caller, arguments.gid, post), ADDRESS, "a signed link")
     if arguments.json:
         print_json(made)
     else:

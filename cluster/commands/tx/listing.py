@@ -2,7 +2,7 @@
 
 import argparse
 import sys
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from difflib import get_close_matches
 from math import inf
 from typing import Any, Final
@@ -15,8 +15,8 @@ from outlast.coordinator.protocol.transaction import State
 from outlast.coordinator.reading.names import alike
 from outlast.participants.cli.argument_types import a_text
 
-from ...http_client import Caller
-from ...response_checks import PARTICIPANTS, NotANode, checked, page
+from ...http_client import ApiResponse, Caller
+from ...response_checks import PARTICIPANTS, NotANode, Refusal, checked, page
 from ..nodes import Usage, with_nodes
 from ..options import a_count, show_examples
 from ..terminal import OK, print_json, table
@@ -90,6 +90,28 @@ async def attempts_with_key(caller: Caller, key: str) -> list[dict[str, Any]]:
             break
         number += 1
     return attempts
+
+
+async def by_gid_or_key(
+    caller: Caller, name: str, send: Callable[[str], Awaitable[ApiResponse]], *, if_unknown: str = ""
+) -> ApiResponse:
+    """Call `send` with `name` as a gid or, if that gets 404, with the gid of the latest attempt that has this key.
+
+    if_unknown: added to the error if `name` is not a key either. Raises `Refusal` or `Unreachable`.
+    """
+    answer = await send(name)
+    if answer.status != 404:  # a key such as order-17-2 looks like a gid, so the form does not tell them apart
+        return answer
+    try:
+        attempts = await attempts_with_key(caller, name)
+    except Refusal as refusal:
+        if refusal.args[0].code == "forgotten":
+            raise  # the text is a known key
+        raise Refusal(answer, f"; the search by key failed too: {refusal.args[0].trouble}") from refusal
+    if not attempts:
+        raise Refusal(answer, if_unknown)
+    mention_latest_attempt(name, attempts)
+    return await send(attempts[-1]["gid"])
 
 
 def mention_latest_attempt(key: str, attempts: Sequence[Mapping[str, Any]]) -> None:

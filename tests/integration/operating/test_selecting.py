@@ -101,6 +101,18 @@ def test_a_key_selects_only_its_own_transaction(client, tx):
     assert [key for key, gid in gids.items() if client.get(gid).decision] == ["order-17"]
 
 
+def test_a_step_is_answered_by_the_key_of_its_saga(client, tx):
+    gids = {key: begin(client, key) for key in ("order-17", "order-1700")}
+    step = client.get(gids["order-17"]).branches[0].name
+    wait_until(lambda: client.get(gids["order-17"]).branches[0].state == "started", "the step is waiting")
+    assert f"/{gids['order-17']}/" in tx("address", "order-17", step)
+    assert "has no step 'other'" in tx("address", gids["order-17"], "other", status=1)
+    assert "order-1" in tx("complete", "order-1", step, status=1)
+    assert tx("complete", "order-17", step).startswith(f"{gids['order-17']} ")
+    assert client.get(gids["order-17"], wait="decided").committed
+    assert client.get(gids["order-1700"]).decision is None
+
+
 def test_a_key_leads_to_the_latest_attempt_of_its_submission(client, tx, capsys):
     conflicts = [Branch("desk", {"op": "conflict"})]
     first = client.submit(conflicts, key="order-17", tries=1).gid
