@@ -84,6 +84,9 @@ _CALLS: Final = {Prepare: "prepare", Commit: "commit", Abort: "abort", Do: "do",
 NO_SUCH_CALL: Final = (404, 405, 501)
 """The statuses with which HTTP servers reject a route that they do not implement."""
 
+LISTED_EVENTS_LIMIT: Final = 100
+"""How many events with one key `GET /events` lists from a participant's outbox, and how many from its queues."""
+
 
 _ACKED: Final[dict[type[Request], str]] = {Commit: "committed", Abort: "aborted", Undo: "undone"}
 """The state with which a participant acknowledges each type of message."""

@@ -35,7 +35,7 @@ async def flow(arguments: argparse.Namespace, caller: Caller) -> int:
     else:
         _print(found)
     silent = "; ".join(
-        f"{each['participant']} did not report its events: {each['trouble']}" for each in found["unanswered"]
+        f"{each['participant']} did not report all of its events: {each['trouble']}" for each in found["unanswered"]
     )
     if not found["events"]:
         return complain(silent or f"no event with the key {arguments.key} is retained", UNKNOWN if silent else FAILED)

@@ -9,9 +9,11 @@ import logging
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
+from outlast.coordinator.wire import LISTED_EVENTS_LIMIT
+
 _log = logging.getLogger(__name__)
 
-ABOUT_LIMIT: Final = 100
+ABOUT_LIMIT: Final = LISTED_EVENTS_LIMIT
 """The maximum number of events with one key that are listed from each of the two tables."""
 
 

@@ -34,7 +34,7 @@ export function showFlow(key, flow) {
     flow.more && make("p", { class: "quiet" }, "Older delivered events are not shown."),
     flow.events.length ? make("div", { class: "scroll" }, table(flow.events)) : make("p", {}, "No events are retained for this key."),
     flow.unanswered.map((each) => make("p", { class: "trouble" },
-      `Events may be missing: ${each.participant} did not report its events. ${each.trouble}`)),
+      `Events may be missing: ${each.participant} did not report all of its events (${each.trouble}).`)),
   ]);
 }
 

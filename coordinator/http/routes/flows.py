@@ -17,13 +17,13 @@ from ...ledger.verdicts import Participant
 from ...protocol.transaction import LAST_MS, Transaction
 from ...reading.names import DELIVERED
 from ...restore.questions import NoAnswer
-from ...wire import NO_SUCH_CALL
+from ...wire import LISTED_EVENTS_LIMIT, NO_SUCH_CALL
 from .. import rendering
 from ..exchange import HttpResponse, Request, Route, answer
 from .route_group import RouteGroup
 
 ENDED_LIMIT: Final = 200
-"""How many of the newest delivered events are shown. Undelivered events are always shown."""
+"""How many of the newest delivered events are shown. This limit does not apply to undelivered events."""
 
 _WITHIN_S: Final = 1.0
 """How long a participant may take to answer. Sixteen are asked at once."""
@@ -84,7 +84,7 @@ class Flows(RouteGroup):
             newest = {event.way: event.began_at or "" for event in events}
             events += self._unsent(left, {event.id for event in events})
             events.sort(key=lambda event: event.began_at or max(event.due_at or "", newest.get(event.way, "")))
-            troubles = [(each.name, rows) for each, rows in zip(asked, told, strict=True) if isinstance(rows, str)]
+            troubles = [(each.name, why) for each, rows in zip(asked, told, strict=True) if (why := _trouble(rows))]
             return answer(
                 {
                     "key": key,
@@ -168,6 +168,16 @@ class Flows(RouteGroup):
                 yield from (event._replace(listener=name, state=state) for name in names)
                 if not names:
                     yield event._replace(state="unheard", why="the topic has no subscribers")
+
+
+def _trouble(report: list[_Event] | str) -> str | None:
+    """Why some of a participant's events may be missing from its report, or None if the report is complete."""
+    if isinstance(report, str):
+        return report
+    in_outbox = sum(event.listener is None for event in report)
+    if LISTED_EVENTS_LIMIT in (in_outbox, len(report) - in_outbox):
+        return f"it lists at most {LISTED_EVENTS_LIMIT} events from its outbox, and as many from its queues"
+    return None
 
 
 def _read(publisher: str, row: Any) -> _Event:

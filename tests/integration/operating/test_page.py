@@ -223,7 +223,7 @@ async def test_the_events_of_an_order_are_found(tab: Tab, node: RunningNode, tmp
     await tab.sees("1 attempt")
     await tab.click("17 %")
     await stock.stop()
-    await tab.sees("Events may be missing: stock did not report its events")
+    await tab.sees("Events may be missing: stock did not report all of its events")
     await tab.click("All transactions")
     await tab.sees("stock is not responding")  # although nothing is being sent to it
     await tab.sees("1 participant down")

@@ -675,7 +675,7 @@ async def test_a_flow_without_events_or_without_answers_says_so(fake: tuple[Fake
     problem = {"title": "No leader", "detail": "no node leads"}
     for answer, status, says in (
         ((200, found), 1, "no event with the key 7 is retained"),
-        ((200, silent), 3, "stock did not report its events: no answer within 1 s"),
+        ((200, silent), 3, "stock did not report all of its events: no answer within 1 s"),
         ((404, {"detail": "GET /v1/flows/7"}), 1, "GET /v1/flows/7"),
         ((200, {"transactions": []}), 3, "not an Outlast node"),
         ((503, problem), 3, "no node leads"),

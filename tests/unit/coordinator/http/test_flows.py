@@ -164,6 +164,13 @@ async def test_a_participant_that_cannot_report_its_events_is_listed_with_the_ca
         assert (await flow(node))["unanswered"] == [{"participant": "stock", "trouble": trouble}]
 
 
+@pytest.mark.parametrize(("published", "listed", "incomplete"), [(99, 99, []), (150, 100, ["orders"])])
+async def test_a_backlog_that_exceeds_the_listing_is_reported(orders, node, published, listed, incomplete):
+    publish(orders, *(("lost", KEY, number) for number in range(published)))
+    found = await flow(node)
+    assert (len(found["events"]), [each["participant"] for each in found["unanswered"]]) == (listed, incomplete)
+
+
 async def test_a_participant_lists_events_as_described(orders, node):
     publish(orders, ("lost", KEY, 0))
     (registered,) = (await node.call("GET", "/v1/participants")).json["participants"]
