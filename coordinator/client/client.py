@@ -320,16 +320,20 @@ class Client:
         body, until_s = {"valid_s": valid_s}, self._until(None)
         return await self._calls.call("POST", path, read_address, body=body, until_s=until_s, harmless=True)
 
-    async def outcome(self, gid: str, *, patience_s: float | None = None) -> Decision:
-        """Ask for the outcome of a transaction, as a participant with an in-doubt branch does.
+    async def outcome(self, gid: str, *, patience_s: float | None = None, in_doubt: bool = False) -> Decision:
+        """Ask for the outcome of a transaction.
 
         This call can decide the outcome: a transaction that the cluster does not know, but that could still begin, is
         aborted.
 
+        in_doubt: pass True if you hold a prepared branch. The cluster then presumes no abort, because a transaction
+            that has a branch but is unknown may have committed before the cluster lost its data.
+
         Raises `NotKnownYet` if the transaction is still undecided when time runs out, `NotFound` or `Forgotten`.
         """
+        headers = {"Outlast-In-Doubt": "true"} if in_doubt else None
         return await self._calls.call(
-            "GET", _path("outcomes", gid), read_outcome, until_s=self._until(patience_s), harmless=True
+            "GET", _path("outcomes", gid), read_outcome, headers=headers, until_s=self._until(patience_s), harmless=True
         )
 
     # ------------------------------------------------------------------------------- application-managed transactions

@@ -660,6 +660,10 @@ async def test_every_call_on_a_real_node(node: RunningNode, null: Server, script
         assert (refused.aborted, refused.retryable, refused.branch("picky").reason) == (True, True, "out")
         assert await client.outcome(txn.gid) is Decision.COMMIT
         assert await client.outcome(refused.gid) is Decision.ABORT
+        assert await client.outcome(txn.gid, in_doubt=True) is Decision.COMMIT
+        unknown = txn.gid.rpartition("-")[0] + "-1000"
+        with pytest.raises(NotFound):
+            await client.outcome(unknown, in_doubt=True)
         scripted.rule = on("prepare", hang)
         begun = await client.submit([Branch("picky")], wait="none")
         assert (await client.abort(begun.gid)).aborted
