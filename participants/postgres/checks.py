@@ -82,9 +82,10 @@ async def check(connection: Any, settings: PreparedSettings, *, accept_unsafe: b
     if room < connections:
         # Otherwise commits would wait for connections held by branches that wait for those commits.
         raise Misconfigured(
-            f"max_connections is {shown['max_connections']}, but this participant may open {connections} connections: "
-            f"as a superuser run ALTER SYSTEM SET max_connections = {2 * connections}; and restart PostgreSQL, or "
-            "change it in your provider's settings, or lower the participant's work_connections"
+            f"max_connections is {shown['max_connections']}, which leaves {room} after PostgreSQL's reserved "
+            f"connections, but this participant may open {connections} connections: as a superuser run ALTER SYSTEM "
+            f"SET max_connections = {2 * connections}; and restart PostgreSQL, or change it in your provider's "
+            "settings, or lower the participant's work_connections"
         )
     if shown["server_encoding"] != "UTF8":
         raise Misconfigured(f"the database's encoding is {shown['server_encoding']}; create it with ENCODING 'UTF8'")

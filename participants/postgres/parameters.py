@@ -83,8 +83,8 @@ class ParameterChecks:
             return False
         # Truncating a fraction does the most damage, so that decision never rests on an earlier answer.
         if query not in self._current_types or not changed.keys().isdisjoint(_INTEGERS):
-            # asyncpg never closes a named statement while its cache holds another one with the same text.
-            # Hence the comment. An unnamed statement would replace the application's own unnamed statement.
+            # asyncpg never closes a named statement while its cache holds another one with the same text, so a SQL
+            # comment makes the text differ. An unnamed statement would replace the application's own unnamed statement.
             self._current_types[query] = parameter_types(await connection.prepare(f"{query}\n-- outlast"))
         current = self._current_types[query]
         if current != expected:
