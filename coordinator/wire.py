@@ -42,6 +42,8 @@ CLUSTER_HEADER: Final = "Outlast-Cluster"
 """Names the cluster of a node that does not know a requested gid, for participants that serve several clusters."""
 IN_DOUBT_HEADER: Final = "Outlast-In-Doubt"
 """Is `true` in an outcome query if the participant holds a prepared branch of the transaction."""
+BRANCH_HEADER: Final = "Outlast-Branch"
+"""Names a branch in an outcome query. The response names the participant that still has to end it."""
 
 NUMBER_LIMIT: Final = 2**62
 """An upper bound on Raft terms and gid numbers that fits in every supported database."""

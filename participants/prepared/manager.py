@@ -135,7 +135,7 @@ class PreparedManager:
 
     Managers on several machines may share a database, and a branch's messages may reach any of them. A single manager
     is faster, because it caches the states that several managers have to look up. Reserving operations with the same
-    name must behave the same in all of them, because each manager confirms and cancels the reservations of the others.
+    name must behave the same in all of them, because a manager may confirm or cancel the reservations of the others.
     """
 
     batch_limit: int = 1

@@ -10,6 +10,10 @@ The coordinators may belong to several clusters. A node's cluster is unknown unt
 about a branch go to nodes of the branch's own cluster, or whose cluster is still unknown. Other nodes are asked only
 while none of those is available.
 
+Participants that share a database find each other's branches. Any of them can end a prepared branch, but a reservation
+needs the confirm or cancel function of the participant that made it. A reservation is therefore left alone while the
+cluster is delivering its decision to a participant with another name.
+
 One task serves all branches. It sleeps until the next query is due or something changes. A heap holds the queries by
 due time, and entries for branches that have ended meanwhile are dropped when they reach the top.
 
@@ -29,7 +33,7 @@ import ssl
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import aiohttp
 from msgspec import Struct
@@ -47,7 +51,7 @@ from outlast.coordinator.protocol.messages import (
 )
 from outlast.coordinator.reading.addresses import why_unanswered
 from outlast.coordinator.reading.json_text import Malformed, json_value
-from outlast.coordinator.wire import CLUSTER_HEADER, IN_DOUBT_HEADER
+from outlast.coordinator.wire import BRANCH_HEADER, CLUSTER_HEADER, IN_DOUBT_HEADER
 
 from ..manager import BranchId, Envelope, InDoubt, Unavailable
 from ..settings import ServerSettings
@@ -88,6 +92,7 @@ class _Doubt(Struct, eq=False):
 
     since: the Unix timestamp of its prepare, as far as this server knows.
     reserved: the branch cannot be cancelled without its record (see `Prepared.reserved`).
+    voted_here: the branch's vote has passed through this server, so it is not another participant's.
     turn: the index of the coordinator to ask next; None before the first query.
     alarmed: an alarm about the branch has been logged.
     """
@@ -96,6 +101,7 @@ class _Doubt(Struct, eq=False):
     backoff_s: float
     since: float
     reserved: bool
+    voted_here: bool = False
     turn: int | None = None
     alarmed: bool = False
 
@@ -121,6 +127,20 @@ class _Coordinator:
     def takes_one(self, now: float) -> bool:
         """Whether the node may be queried now. After a failure, it must answer one query before it gets more."""
         return self.rests_until <= now and not (self.failures and self.open)
+
+
+class _Response(NamedTuple):
+    """The response to an outcome query.
+
+    cluster: the node's cluster. Only a 404 names it, and older versions do not name it at all.
+    participant: to whom the cluster is still delivering the outcome of the branch that the query named, if any.
+    """
+
+    status: int
+    retry_after_s: float | None
+    outcome: type[Commit] | type[Abort] | None
+    cluster: str | None
+    participant: str | None
 
 
 class Resolver:
@@ -212,6 +232,7 @@ class Resolver:
                 self._watch(key, self._settings.in_doubt_after_s, time.time(), reserved=answer.reserved)
             elif answer.reserved:  # a sweep found the branch first
                 self._doubts[key].reserved = True
+            self._doubts[key].voted_here = True
         elif type(answer) in _HOLDS_NOTHING or (type(answer) is Contradicted and answer.state != "prepared"):
             self._doubts.pop(envelope.id, None)
 
@@ -319,8 +340,11 @@ class Resolver:
     ) -> None:
         """Sends one query to one coordinator, and either applies the outcome or schedules a retry."""
         cluster, believed = doubt.cluster, coordinator.cluster
+        may_be_foreign = doubt.reserved and not doubt.voted_here and self._settings.name is not None
         try:
-            status, retry_after, outcome, named = await _query_outcome(session, coordinator.url, key.gid)
+            status, retry_after, outcome, named, owner = await _query_outcome(
+                session, coordinator.url, key.gid, key.branch if may_be_foreign else None
+            )
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
             # ValueError: the client library cannot parse a header or an address.
             self._failed(coordinator, error)
@@ -332,7 +356,10 @@ class Resolver:
         if outcome is not None:
             coordinator.cluster = cluster.name
             cluster.pause_s = max(cluster.pause_s / 2, self._pause_least_s)
-            await self._end(key, doubt, outcome)
+            if may_be_foreign and owner not in (None, self._settings.name):
+                self._push(key, doubt, self._pause_s(doubt))
+            else:
+                await self._end(key, doubt, outcome)
             return
         coordinator.cluster = named or coordinator.cluster
         why = _ALARMS.get(status)
@@ -410,31 +437,29 @@ class Resolver:
             self._push(key, doubt, self._pause_s(doubt))
 
 
-async def _query_outcome(
-    session: aiohttp.ClientSession, url: str, gid: str
-) -> tuple[int, float | None, type[Commit] | type[Abort] | None, str | None]:
-    """Returns the status, the Retry-After delay in seconds, the outcome if there is one, and the node's cluster.
-
-    Only a 404 names the cluster, and older versions do not name it at all.
-    """
+async def _query_outcome(session: aiohttp.ClientSession, url: str, gid: str, branch: str | None = None) -> _Response:
+    """Asks one node for the outcome of `gid` and, if `branch` is given, for that branch's participant."""
     headers = {IN_DOUBT_HEADER: "true"}
+    if branch is not None:
+        headers[BRANCH_HEADER] = branch
     async with session.get(f"{url}/v1/outcomes/{gid}", headers=headers, allow_redirects=False) as response:
         raw = await limited_body(response, _ANSWER_LIMIT_BYTES)
         pause = response.headers.get("Retry-After", "")
         retry_after = float(pause) if pause.isascii() and pause.isdigit() else None
-        outcome = _outcome_of(raw, gid) if response.status == 200 else None
-        return response.status, retry_after, outcome, response.headers.get(CLUSTER_HEADER)
+        fields = _text_fields(raw, gid) if response.status == 200 else {}
+        outcome, cluster = _OUTCOMES.get(fields.get("outcome", "")), response.headers.get(CLUSTER_HEADER)
+        return _Response(response.status, retry_after, outcome, cluster, fields.get("participant"))
 
 
-def _outcome_of(raw: bytes, gid: str) -> type[Commit] | type[Abort] | None:
+def _text_fields(raw: bytes, gid: str) -> dict[str, str]:
+    """The string fields of a response, or none if it is malformed or is about another transaction."""
     try:
         body: Any = json_value(raw)
     except Malformed:
-        return None
+        return {}
     if not isinstance(body, dict) or body.get("gid", gid) != gid:
-        return None
-    told = body.get("outcome")
-    return _OUTCOMES.get(told) if isinstance(told, str) else None
+        return {}
+    return {name: value for name, value in body.items() if isinstance(value, str)}
 
 
 def _report(task: asyncio.Task[None]) -> None:

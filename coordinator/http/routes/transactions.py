@@ -13,11 +13,12 @@ from ...leader.waiting import Awaited, Waiting
 from ...ledger.generated_keys import given
 from ...protocol.causes import OPERATION_FAILED
 from ...protocol.entries import Decided
-from ...protocol.registry import PROTOCOLS
+from ...protocol.registry import PROTOCOLS, owed_branches
 from ...protocol.transaction import NOTHING_HEARD, Decision, Transaction
 from ...reading.false_approvals import approval_warning, expresses_refusal, looks_like_refusal
 from ...reading.json_text import json_answer, json_bytes
-from ...wire import CLUSTER_HEADER, IN_DOUBT_HEADER
+from ...reading.names import fault_of
+from ...wire import BRANCH_HEADER, CLUSTER_HEADER, IN_DOUBT_HEADER
 from .. import rendering
 from ..exchange import KEY_HEADER, HttpResponse, Request, Route, answer, in_json, refusal
 from ..ignored_input import InputWarnings
@@ -366,18 +367,26 @@ class Transactions(RouteGroup):
 
     async def _outcome(self, request: Request) -> HttpResponse:
         gid = request.parts["gid"]
-        in_doubt = {IN_DOUBT_HEADER: "true"} if request.headers.get(IN_DOUBT_HEADER) == "true" else {}
+        in_doubt = request.headers.get(IN_DOUBT_HEADER) == "true"
+        name = request.headers.get(BRANCH_HEADER, "")
+        relayed = {IN_DOUBT_HEADER: "true"} if in_doubt else {}
+        if name and fault_of(name) is None:
+            relayed[BRANCH_HEADER] = name
 
         async def here() -> HttpResponse:
             try:
-                decision = await self._requests.outcome(gid, has_branch=bool(in_doubt))
+                decision = await self._requests.outcome(gid, has_branch=in_doubt)
             except NotFound as error:
                 return refusal(error, {CLUSTER_HEADER: self._config.cluster})
-            if request.caller.role is Role.CLIENT and (txn := self._ledger.get(gid)) is not None:
-                require_participants(request.caller, [branch.participant for branch in txn.branches])
-            return answer({"outcome": "committed" if decision is Decision.COMMIT else "aborted"})
+            body = {"outcome": "committed" if decision is Decision.COMMIT else "aborted"}
+            if (txn := self._ledger.get(gid)) is not None:
+                if request.caller.role is Role.CLIENT:
+                    require_participants(request.caller, [branch.participant for branch in txn.branches])
+                if name and txn.ended_at is None and name in owed_branches(txn):
+                    body["participant"] = next(branch.participant for branch in txn.branches if branch.name == name)
+            return answer(body)
 
-        return await self._relay.run(request, here, extra=in_doubt.copy, wait_s=self._config.timing.proposal_timeout_s)
+        return await self._relay.run(request, here, extra=relayed.copy, wait_s=self._config.timing.proposal_timeout_s)
 
     def _transaction(self, txn: Transaction, *, status: int = 200, waiting: bool = False) -> HttpResponse:
         shown = self._ledger.time.shown(txn)

@@ -100,7 +100,7 @@ async def test_a_transaction_without_branches_does_not_decide_the_branch_of_an_e
         assert (await node.call("POST", "/v1/transactions/test-1-0/abort")).json["decision"] == "abort"
 
         assert (await node.call("GET", "/v1/outcomes/test-1-0")).json == {"outcome": "aborted"}
-        status, _, outcome, _ = await _query_outcome(node.session, node.url, "test-1-0")
+        status, _, outcome, *_ = await _query_outcome(node.session, node.url, "test-1-0")
         assert (status, outcome) == (404, None)
         await node.register("a", url)
         assert (await node.submit("a")).code == REUSED
@@ -119,7 +119,7 @@ async def test_no_abort_is_presumed_for_a_prepared_branch_of_a_transaction_that_
     """The branch is an earlier cluster's, and its transaction may have committed in another database."""
     async with served(NullManager()) as url, cluster(echo=url) as node:
         assert await commits(node, "echo")
-        status, _, outcome, _ = await _query_outcome(node.session, node.url, gid)
+        status, _, outcome, *_ = await _query_outcome(node.session, node.url, gid)
         assert (status, outcome) == (404, None)
 
 

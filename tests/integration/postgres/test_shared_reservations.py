@@ -1,0 +1,74 @@
+"""Participants that share a database, and an operation's name, do not confirm or cancel each other's reservations."""
+
+from collections import Counter
+from functools import partial
+
+import pytest
+
+from outlast import Branch, Operations, Refuse, SyncClient, testing
+from outlast.cluster.local import in_process
+from outlast.participants.postgres import PostgresManager
+from outlast.participants.server import resolver
+from outlast.participants.settings import ServerSettings
+from tests.support.waiting import eventually, wait_until
+
+pytest_plugins = ["tests.support.postgres"]
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+
+
+class Desk:
+    """A participant with the operation `hold`. While it is closed, its confirm and cancel functions fail."""
+
+    def __init__(self, dsn, *, is_open):
+        self.is_open, self.ended = is_open, []
+        operations = Operations()
+
+        @operations.operation
+        async def hold(branch) -> None: ...
+
+        @operations.operation
+        async def refuse_later(branch) -> None:
+            await eventually(lambda: branch.fetchval("SELECT count(*) FROM outlast_reservations"), "a seat is held")
+            raise Refuse("no")
+
+        @hold.confirm
+        @hold.cancel
+        async def end(branch, done: None) -> None:
+            if not self.is_open:
+                raise Refuse("closed", retryable=True)
+            self.ended.append(branch.gid)
+
+        self.manager = PostgresManager(dsn, operations)
+
+
+@pytest.fixture
+def queries(monkeypatch):
+    """How many outcome queries each participant has completed. Participants look for reservations almost at once."""
+    heard, original = Counter(), resolver.Resolver._ask
+
+    async def ask(self, *arguments):
+        await original(self, *arguments)
+        heard[self._settings.name] += 1
+
+    monkeypatch.setattr(resolver.Resolver, "_ask", ask)
+    quick = partial(ServerSettings, sweep_every_s=0.02, in_doubt_after_s=0.02, ask_backoff_cap_s=0.1)
+    monkeypatch.setattr(in_process, "ServerSettings", quick)
+    return heard
+
+
+@pytest.mark.parametrize("commits", [True, False], ids=["confirm", "cancel"])
+def test_a_reservation_waits_for_the_participant_that_made_it(dsn, queries, commits):
+    seats, goods = Desk(dsn, is_open=False), Desk(dsn, is_open=True)
+    with testing.local_cluster(seats=seats.manager, goods=goods.manager) as url, SyncClient([url]) as client:
+        branches = [Branch("seats", {"op": "hold"})]
+        if not commits:
+            branches.append(Branch("goods", {"op": "refuse_later"}))
+        txn = client.submit(branches, tries=1)
+        assert txn.committed is commits
+        before = queries["goods"]
+        wait_until(lambda: goods.ended or queries["goods"] >= before + 3, "goods has found the reservation")
+        assert goods.ended == []
+        seats.is_open = True
+        assert client.get(txn.gid, wait="ended").ended
+        assert (seats.ended, goods.ended) == ([txn.gid], [])
