@@ -2,10 +2,12 @@
 
 In `cents * $1`, PostgreSQL infers that the parameter is an integer, and asyncpg silently truncates 0.85 to 0. Nobody
 wants that of a factor, so it is an error. Elsewhere, a program may rely on the truncation, for example to store
-`time.time()` in a bigint column, so it only causes a warning.
+`time.time()` in a bigint column, so it only causes a warning. The exception is a float such as `19.99 * 100`, which
+falls just short of a whole number: it loses a cent, so it raises an alarm too.
 """
 
 import logging
+import math
 import re
 from collections.abc import Iterable
 from decimal import Decimal
@@ -13,11 +15,16 @@ from functools import lru_cache
 from numbers import Real
 from typing import Any, Final
 
+from ..calls.running import current_call
 from ..calls.write_recognition import code_of
 
 _log = logging.getLogger(__name__)
 
 _ADVICE: Final = "round the value, or write CAST(... AS numeric) around the parameter"
+
+_ROUNDING_ERROR_ULPS: Final = 4
+_LARGEST_AMOUNT: Final = 1e9
+"""Larger floats may be Unix timestamps, which are so coarse that some are nearly whole by chance."""
 
 _OPERAND: Final = re.compile(r"(?:\$\d++|\{[\d,]*\})(?!\s*::)")
 """A parameter, or a group that `_factors` has replaced with its parameters' numbers. A cast shows an intention."""
@@ -29,14 +36,28 @@ _FACTOR: Final = re.compile(rf"(?<=[*/])\s*(?:{_OPERAND.pattern})|(?:{_OPERAND.p
 _NUMBER: Final = re.compile(r"\d+")
 
 
-def report_truncation(query: str, number: int, *, strict: bool) -> None:
-    """Raises `ValueError` if the parameter is a factor or `strict` is set, and otherwise logs a warning."""
+def report_truncation(query: str, number: int, values: Iterable[Any], *, strict: bool) -> None:
+    """Raises `ValueError` if the parameter is a factor or `strict` is set, and otherwise logs the truncation."""
     if strict or number in _factors(query):
         raise ValueError(
             f"parameter ${number} is a fraction, but PostgreSQL expects an integer there, so the driver "
             f"would truncate it: {_ADVICE}"
         )
     _warn_once(query, number)
+    if (call := current_call.get()) is not None and any(map(_is_nearly_whole, values)):
+        call.alarm(
+            f"passed a float such as 1998.9999999999998 (19.99 * 100) as the integer parameter ${number} of "
+            f"{query!r:.100}. The driver truncated it, so the value is off by one. Use round(), or a Decimal",
+            is_loss=True,
+            fails_rehearsal=False,
+        )
+
+
+def _is_nearly_whole(value: Any) -> bool:
+    """Whether a rounding error has left a float just short of the integer that it was meant to be."""
+    if not isinstance(value, float) or not abs(value) < _LARGEST_AMOUNT:
+        return False
+    return int(value) != round(value) and abs(value - round(value)) <= _ROUNDING_ERROR_ULPS * math.ulp(value)
 
 
 def is_fraction(value: Any) -> bool:

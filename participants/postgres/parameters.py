@@ -91,7 +91,7 @@ class ParameterChecks:
             await connection.reload_schema_state()
             changed = _changed(current, values, zone)
         for kind, numbers in changed.items():
-            _report(query, kind, numbers, strict=strict)
+            _report(query, kind, numbers, values, strict=strict)
         return current != expected
 
 
@@ -195,10 +195,10 @@ _CONVERSIONS: Final = {
 }
 
 
-def _report(query: str, kind: str, numbers: list[int], *, strict: bool) -> None:
+def _report(query: str, kind: str, numbers: list[int], values: dict[int, list[Any]], *, strict: bool) -> None:
     if kind in _INTEGERS:
         for number in numbers:
-            report_truncation(query, number, strict=strict)
+            report_truncation(query, number, values[number], strict=strict)
     elif (conversion := _CONVERSIONS[kind]).warning:
         unintended = set(numbers) - _cast_parameters(query, conversion.intended_by)
         if unintended:

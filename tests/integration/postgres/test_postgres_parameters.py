@@ -12,6 +12,7 @@ from sqlalchemy import text
 from outlast.coordinator.protocol.messages import Prepared
 from outlast.participants.operations import Operations
 from tests.support.postgres_bench import bench
+from tests.support.roles import run_as
 
 pytest_plugins = ["tests.support.postgres"]
 
@@ -216,3 +217,28 @@ async def test_checking_a_statement_leaves_the_unnamed_statement_alone(bench):
     await bench.other.execute("DROP TABLE IF EXISTS sample; CREATE TABLE sample AS SELECT 0::real a, 0::real b")
     await commit_operation(bench, work)
     assert tuple(await (await bench.other.prepare("SELECT * FROM sample")).fetchrow()) == (2.0, 0.5)
+
+
+@pytest.mark.parametrize("way", WAYS_TO_RUN)
+@pytest.mark.parametrize(
+    ("value", "stored", "is_alarm"),
+    [
+        (19.99 * 100, 1998, True),
+        (-0.29 * 100, -28, True),
+        (0.07 * 100, 7, False),
+        (7.9, 7, False),
+        (1_800_000_000.9999998, 1_800_000_000, False),
+    ],
+)
+async def test_a_cent_that_is_lost_to_a_rounding_error_raises_an_alarm(bench, caplog, way, value, stored, is_alarm):
+    write = await column_writer(bench, "bigint", way=way)
+    assert await write(value) == stored
+    assert ("off by one" in caplog.text) is is_alarm
+
+
+async def test_a_cent_that_a_plain_function_loses_raises_an_alarm(bench, caplog):
+    def work(branch):
+        assert branch.fetchval(f"SELECT $1::bigint -- {uuid4()}", 19.99 * 100) == 1998
+
+    assert await run_as(bench, "operation", work) is None
+    assert "off by one" in caplog.text
