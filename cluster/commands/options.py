@@ -51,6 +51,11 @@ def add_commands(parser: argparse.ArgumentParser, metavar: str) -> "Commands":
     return parser.add_subparsers(metavar=metavar)
 
 
+def add_alias(commands: "Commands", alias: str, name: str) -> None:
+    """Accept `alias` for the command `name`, without listing it in the help."""
+    commands.choices[alias] = commands.choices[name]
+
+
 def add_verb(command: argparse.ArgumentParser, name: str, summary: str) -> argparse.ArgumentParser:
     """Add a subcommand to a command that also has positional arguments of its own, which argparse cannot combine.
 

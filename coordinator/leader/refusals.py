@@ -165,7 +165,9 @@ def _refuse_to_complete(txn: Transaction, branch: Branch) -> None:
     elif branch.resolved is not None:
         why = "an operator has resolved it"
     elif branch.vote is not None:
-        why = "it is already done" if branch.vote is VoteKind.DONE else f"the saga has aborted ({txn.reason})"
+        why = (
+            "it has already been completed" if branch.vote is VoteKind.DONE else f"the saga has aborted ({txn.reason})"
+        )
     elif txn.decision is Decision.ABORT:
         why = f"{txn.gid} is {txn.state}, and its steps must be compensated"
     elif branch.name not in owed_branches(txn):

@@ -38,7 +38,7 @@ from outlast.participants.cli.argument_types import a_text
 from ...http_client import ApiResponse, Caller, NotConnected, Unreachable, Unverified
 from ...response_checks import Refusal, transaction
 from ..nodes import Usage, add_nodes, with_nodes
-from ..options import add_command, add_commands, keep_name, show_examples
+from ..options import add_alias, add_command, add_commands, keep_name, show_examples
 from ..terminal import FAILED, OK, UNKNOWN, complain, print_json
 from ..times import a_timeout
 from .abort import abort_arguments
@@ -91,6 +91,7 @@ def tx_arguments(command: argparse.ArgumentParser) -> None:
         action = add_command(actions, name, says)
         declare(action)
         add_nodes(action)
+    add_alias(actions, "cancel", "abort")
 
 
 # ------------------------------------------------------------------------------------------------ submit
@@ -313,7 +314,12 @@ def _complete_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument("gid", type=a_gid, help="the saga's gid, or its idempotency key")
     command.add_argument("branch", type=a_text, metavar="BRANCH", help="the name of the step")
     how = command.add_mutually_exclusive_group()
-    how.add_argument("--result", metavar="JSON", help="approve the step with this result, which later steps can use")
+    how.add_argument(
+        "--result",
+        metavar="JSON",
+        help="approve the step with this result, which later steps can use and which cannot be changed "
+        "afterward (default: null)",
+    )
     how.add_argument(
         "--refused", type=a_text, metavar="REASON", help="refuse the step, so that the saga is compensated"
     )

@@ -15,11 +15,11 @@ from outlast.coordinator.protocol.transaction import State
 from outlast.coordinator.reading.names import alike
 from outlast.participants.cli.argument_types import a_text
 
-from ...http_client import ApiResponse, Caller
+from ...http_client import ApiResponse, Caller, Unreachable
 from ...response_checks import PARTICIPANTS, NotANode, Refusal, checked, page
 from ..nodes import Usage, with_nodes
 from ..options import a_count, show_examples
-from ..terminal import OK, print_json, table
+from ..terminal import OK, complain, print_json, table
 from ..times import a_date
 from .output import PATIENCE_S, a_gid, in_a_line
 
@@ -32,7 +32,7 @@ _FILTERS: Final = ("text", "participant", "protocol", "since", "until")
 def add_filters(command: argparse.ArgumentParser) -> None:
     """Adds the options that filter transactions."""
     command.add_argument(
-        "--text", type=a_text, help="only transactions with this text in a key, name, reason or result"
+        "--text", type=a_text, help="only transactions with this text in a key, name, payload, reason or result"
     )
     command.add_argument("--participant", type=a_text, metavar="NAME", help="only transactions with this participant")
     command.add_argument("--protocol", choices=("2pc", "saga"), help="only transactions with this protocol")
@@ -206,4 +206,19 @@ async def listing(arguments: argparse.Namespace, caller: Caller) -> int:
         print_json({"transactions": found, "next": following})
     elif following is not None:
         print(f"more: --after {following}")
+    if arguments.state == "started":
+        await _warn_of_unlisted_approvals(caller, arguments.participant)
     return OK
+
+
+async def _warn_of_unlisted_approvals(caller: Caller, only: str | None) -> None:
+    """A new leader learns which steps are waiting from their participants, so an empty list can mislead."""
+    try:
+        answer = await caller.anywhere("GET", "/v1/participants", within_s=PATIENCE_S)
+        rows = checked(answer, PARTICIPANTS, "a list of participants")["participants"]
+    except (Refusal, Unreachable):
+        complain("warning: could not check whether all participants are up, so the list may be incomplete", OK)
+        return
+    down = [row["name"] for row in rows if not row["reachable"] and row["owed"] and only in (None, row["name"])]
+    if down:
+        complain(f"warning: the list may be incomplete, because these participants are down: {', '.join(down)}", OK)

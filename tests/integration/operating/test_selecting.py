@@ -97,7 +97,7 @@ def test_a_key_selects_only_its_own_transaction(client, tx):
         assert tx("show", key).startswith(f"{gid} ")
     assert "No transaction has this idempotency key" in tx("show", "order-1", status=1)
     assert "no transaction has the key 'order'" in tx("abort", "--key", "order-1700", "--key", "order", status=1)
-    tx("abort", "--key", "order-17")
+    tx("cancel", "--key", "order-17")
     assert [key for key, gid in gids.items() if client.get(gid).decision] == ["order-17"]
 
 

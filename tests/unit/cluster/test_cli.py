@@ -608,6 +608,14 @@ async def test_a_step_is_completed(fake: tuple[FakeNode, str], tx: Tx) -> None:
     assert (status, "it is done already" in stderr) == (1, True)
 
 
+@pytest.mark.parametrize(("reachable", "owed", "warns"), [(False, 1, True), (False, 0, False), (True, 1, False)])
+async def test_a_list_of_approvals_warns_if_a_participant_is_down(fake, tx, reachable, owed, warns):
+    desk = {"name": "desk", "url": "http://127.0.0.1:1", "reachable": reachable, "owed": owed, "trouble": None}
+    fake[0].answers = [(200, {"transactions": [], "next": None}), (200, {"participants": [desk]})]
+    status, stdout, stderr = await tx("list", "--state", "started")
+    assert (status, stdout, "participants are down: desk" in stderr) == (0, "", warns)
+
+
 async def test_a_signed_link_names_the_node_that_responded(fake, capsys):
     fake[0].answers = [(200, {"path": "/v1/x", "page": "/#/x", "until": "2026-01-31T12:00:00.000Z"})]
     urls = ["--url", f"http://127.0.0.1:{free_ports(1)[0]}", "--url", fake[1]]

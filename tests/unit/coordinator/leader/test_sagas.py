@@ -543,7 +543,7 @@ async def test_a_started_step_is_completed_by_a_request_that_can_be_repeated(sho
     await shop.ended(gid)
     assert shop.server.heard[-1].body["payload"] == "signed"
     assert (await complete(gid, "b", result=b'"signed"')).gid == gid
-    for name, result, why in (("b", b"1", "already done"), ("a", None, "already done")):
+    for name, result, why in (("b", b"1", "already been completed"), ("a", None, "already been completed")):
         with pytest.raises(Conflict, match=why):
             await complete(gid, name, result=result)
     with pytest.raises(NotFound, match="its branches are: a, b, c"):
