@@ -21,7 +21,6 @@ import time
 import uuid
 from datetime import datetime
 from typing import Any, Final
-from urllib.parse import quote
 
 from outlast.coordinator.client.calls import may_have_been_done
 from outlast.coordinator.reading.false_approvals import approval_warning, looks_like_refusal
@@ -45,7 +44,7 @@ from .abort import abort_arguments
 from .acknowledge import acknowledge_arguments
 from .address import address_arguments
 from .give_up import give_up_arguments
-from .listing import by_gid_or_key, listing_arguments
+from .listing import gid_for_key, listing_arguments, post_to_step
 from .output import PATIENCE_S, a_gid, a_key, is_saga, not_yet, path_to, print_as_asked, reason_of
 from .resolve import resolve_arguments
 from .summary import summary_arguments
@@ -297,8 +296,10 @@ async def show(arguments: argparse.Namespace, caller: Caller) -> int:
             "GET", path_to(gid, query), within_s=PATIENCE_S + _DEFAULT_TIMEOUT_S, try_s=_DEFAULT_TIMEOUT_S + _MARGIN_S
         )
 
-    hint = ". No transaction has this idempotency key. To search, use `outlast tx list --text`"
-    answer = await by_gid_or_key(caller, arguments.gid, get, if_unknown=hint)
+    answer = await get(arguments.gid)
+    if answer.status == 404:
+        hint = ". No transaction has this idempotency key. To search, use `outlast tx list --text`"
+        answer = await get(await gid_for_key(caller, arguments.gid, answer, hint))
     txn = transaction(answer)
     print_as_asked(arguments, txn)
     return OK if answer.status == 200 else not_yet(txn)
@@ -332,12 +333,7 @@ async def complete(arguments: argparse.Namespace, caller: Caller) -> int:
         body["refused"] = arguments.refused
     elif arguments.result is not None:
         body["result"] = _value(arguments.result, "--result", "the result")
-
-    async def post(gid: str) -> ApiResponse:
-        path = path_to(gid, f"/branches/{quote(arguments.branch, safe='')}/complete")
-        return await caller.anywhere("POST", path, body=body, within_s=PATIENCE_S)
-
-    txn = transaction(await by_gid_or_key(caller, arguments.gid, post))
+    txn = transaction(await post_to_step(caller, arguments.gid, arguments.branch, "complete", body))
     print_as_asked(arguments, txn)
     if looks_like_refusal(body.get("result")):
         warning = approval_warning(txn["gid"], arguments.branch, remedy="use --refused REASON instead")

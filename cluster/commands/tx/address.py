@@ -1,18 +1,17 @@
 """`outlast tx address`: creates a signed link with which someone without a token completes or refuses a saga step."""
 
 import argparse
-from urllib.parse import quote
 
 from outlast.participants.cli.argument_types import a_text
 
-from ...http_client import ApiResponse, Caller
+from ...http_client import Caller
 from ...response_checks import ADDRESS, checked
 from ..nodes import with_nodes
 from ..options import show_examples
 from ..terminal import OK, print_json
 from ..times import a_duration
-from .listing import by_gid_or_key
-from .output import PATIENCE_S, a_gid, path_to
+from .listing import post_to_step
+from .output import a_gid
 
 
 def address_arguments(command: argparse.ArgumentParser) -> None:
@@ -32,12 +31,8 @@ def address_arguments(command: argparse.ArgumentParser) -> None:
 
 async def address(arguments: argparse.Namespace, caller: Caller) -> int:
     """Create and print a signed link for a step."""
-
-    async def post(gid: str) -> ApiResponse:
-        path = path_to(gid, f"/branches/{quote(arguments.branch, safe='')}/address")
-        return await caller.anywhere("POST", path, body={"valid_s": arguments.valid}, within_s=PATIENCE_S)
-
-    made = checked(await by_gid_or_key(caller, arguments.gid, post), ADDRESS, "a signed link")
+    answer = await post_to_step(caller, arguments.gid, arguments.branch, "address", {"valid_s": arguments.valid})
+    made = checked(answer, ADDRESS, "a signed link")
     if arguments.json:
         print_json(made)
     else:

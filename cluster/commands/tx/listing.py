@@ -2,11 +2,11 @@
 
 import argparse
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from difflib import get_close_matches
 from math import inf
 from typing import Any, Final
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 from outlast.coordinator.client.attempts import MAX_SEARCHED_ATTEMPTS, first_try, key_of_try
 from outlast.coordinator.client.client import MAX_KEY
@@ -21,7 +21,7 @@ from ..nodes import Usage, with_nodes
 from ..options import a_count, show_examples
 from ..terminal import OK, complain, print_json, table
 from ..times import a_date
-from .output import PATIENCE_S, a_gid, in_a_line
+from .output import PATIENCE_S, a_gid, in_a_line, path_to
 
 _PAGE_MAX: Final = 1000
 """The largest page that nodes return."""
@@ -92,26 +92,37 @@ async def attempts_with_key(caller: Caller, key: str) -> list[dict[str, Any]]:
     return attempts
 
 
-async def by_gid_or_key(
-    caller: Caller, name: str, send: Callable[[str], Awaitable[ApiResponse]], *, if_unknown: str = ""
-) -> ApiResponse:
-    """Call `send` with `name` as a gid or, if that gets 404, with the gid of the latest attempt that has this key.
+async def gid_for_key(caller: Caller, key: str, not_found: ApiResponse, if_unknown: str = "") -> str:
+    """The gid of the latest attempt with this key. Raises `Refusal` or `Unreachable`.
 
-    if_unknown: added to the error if `name` is not a key either. Raises `Refusal` or `Unreachable`.
+    not_found: the 404 response to using `key` as a gid. A key such as order-17-2 looks like a gid, so the form does not
+        tell them apart.
+    if_unknown: added to that response's error if no transaction has the key.
     """
-    answer = await send(name)
-    if answer.status != 404:  # a key such as order-17-2 looks like a gid, so the form does not tell them apart
-        return answer
     try:
-        attempts = await attempts_with_key(caller, name)
+        attempts = await attempts_with_key(caller, key)
     except Refusal as refusal:
         if refusal.args[0].code == "forgotten":
             raise  # the text is a known key
-        raise Refusal(answer, f"; the search by key failed too: {refusal.args[0].trouble}") from refusal
+        raise Refusal(not_found, f"; the search by key failed too: {refusal.args[0].trouble}") from refusal
     if not attempts:
-        raise Refusal(answer, if_unknown)
-    mention_latest_attempt(name, attempts)
-    return await send(attempts[-1]["gid"])
+        raise Refusal(not_found, if_unknown)
+    mention_latest_attempt(key, attempts)
+    return str(attempts[-1]["gid"])
+
+
+async def post_to_step(caller: Caller, saga: str, step: str, action: str, body: Mapping[str, Any]) -> ApiResponse:
+    """Send a request about one step. saga: a gid or an idempotency key. Raises `Refusal` or `Unreachable`."""
+
+    async def post(gid: str) -> ApiResponse:
+        path = path_to(gid, f"/branches/{quote(step, safe='')}/{action}")
+        return await caller.anywhere("POST", path, body=body, within_s=PATIENCE_S)
+
+    answer = await post(saga)
+    # A 404 can also mean that the saga has no such step. Its gid may then be the key of another saga.
+    if answer.status == 404 and (await caller.anywhere("GET", path_to(saga), within_s=PATIENCE_S)).status == 404:
+        return await post(await gid_for_key(caller, saga, answer))
+    return answer
 
 
 def mention_latest_attempt(key: str, attempts: Sequence[Mapping[str, Any]]) -> None:

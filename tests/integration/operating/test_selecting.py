@@ -113,6 +113,16 @@ def test_a_step_is_answered_by_the_key_of_its_saga(client, tx):
     assert client.get(gids["order-1700"]).decision is None
 
 
+def test_a_gid_never_selects_the_saga_that_has_it_as_its_key(client, tx):
+    plan = Saga()
+    plan.step("desk", {"op": "start"}, name="approval")
+    parent = begin(client, "order-17")
+    child = client.submit(plan, key=parent, timeout_s=600, wait="none").gid
+    for action in ("complete", "address"):
+        assert parent in tx(action, parent, "approval", status=1)
+    assert client.get(child).decision is None
+
+
 def test_a_key_leads_to_the_latest_attempt_of_its_submission(client, tx, capsys):
     conflicts = [Branch("desk", {"op": "conflict"})]
     first = client.submit(conflicts, key="order-17", tries=1).gid
