@@ -1,10 +1,11 @@
 """Notices a forgotten `raise`: a statement that only creates a `Refuse`, after which the function simply continues."""
 
+import dis
 import sys
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar, Token
-from functools import partial
+from functools import lru_cache, partial
 from types import CodeType, FrameType
 from typing import Final
 
@@ -53,8 +54,17 @@ def watch_new_refusal(refusal: Exception) -> None:
     frame: FrameType | None = sys._getframe(2)  # noqa: SLF001  # the documented name
     while frame is not None and _initializes(frame, refusal):
         frame = frame.f_back
-    if frame is not None and (offset := discarding_offset(frame)) is not None:
+    if frame is None or (offset := discarding_offset(frame)) is None:
+        return
+    # A built-in function can create and return a refusal too, as in a test of `pickle.loads(pickle.dumps(error))`.
+    if _is_named_on_line(frame.f_code, frame.f_lineno, type(refusal).__name__):
         watcher.suspect(refusal, frame.f_code, offset)
+
+
+@lru_cache(maxsize=256)
+def _is_named_on_line(code: CodeType, line: int, name: str) -> bool:
+    on_line = (each for each in dis.get_instructions(code) if each.positions and each.positions.lineno == line)
+    return any(each.argval == name for each in on_line if each.opname.startswith("LOAD"))
 
 
 def _initializes(frame: FrameType, refusal: Exception) -> bool:

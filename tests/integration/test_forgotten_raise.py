@@ -1,9 +1,11 @@
 """A function that means to refuse, but forgets `raise` or returns False, does not commit silently."""
 
+import pickle
 from contextlib import suppress
 
 import pytest
 
+import outlast
 from outlast import Refuse
 from outlast.participants.calls import call
 from tests.support.any_bench import alarms, bench, mariadb_bench, on, postgres_bench, sqlite_bench
@@ -36,7 +38,10 @@ def forgets_to_raise_a_subclass(branch):
 
 def forgets_raise_and_catches_everything(branch):
     with suppress(Exception):
-        Refuse("no_funds", retryable=True)
+        outlast.Refuse(
+            "no_funds",
+            retryable=True,
+        )
     branch.execute(PAY)
 
 
@@ -91,6 +96,8 @@ async def test_a_refusal_that_is_unused_on_purpose_is_not_reported(bench, caplog
         _optional_check()
         _caught_refusal()
         Checked()
+        error = Refuse("closed")
+        pickle.loads(pickle.dumps(error))
         branch.execute(PAY)
 
     assert await run_as(bench, "operation", work) is None
