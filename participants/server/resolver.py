@@ -148,6 +148,7 @@ class Resolver:
 
     finish: passes a decision to the resource manager, and returns its answer.
     held: lists the prepared branches as of a moment after the call. Raises `Unavailable`.
+    may_share_database: `held` may list the reservations of other participants.
     """
 
     def __init__(
@@ -157,7 +158,10 @@ class Resolver:
         *,
         held: Callable[[], Awaitable[Listed]],
         rng: random.Random | None = None,
+        may_share_database: bool = False,
     ) -> None:
+        self._checks_owners = may_share_database and settings.name is not None
+        self._known_owners: set[str] = set()
         self._held = held
         self._settings = settings
         self._finish = finish
@@ -340,7 +344,7 @@ class Resolver:
     ) -> None:
         """Sends one query to one coordinator, and either applies the outcome or schedules a retry."""
         cluster, believed = doubt.cluster, coordinator.cluster
-        may_be_foreign = doubt.reserved and not doubt.voted_here and self._settings.name is not None
+        may_be_foreign = self._checks_owners and doubt.reserved and not doubt.voted_here
         try:
             status, retry_after, outcome, named, owner = await _query_outcome(
                 session, coordinator.url, key.gid, key.branch if may_be_foreign else None
@@ -356,7 +360,8 @@ class Resolver:
         if outcome is not None:
             coordinator.cluster = cluster.name
             cluster.pause_s = max(cluster.pause_s / 2, self._pause_least_s)
-            if may_be_foreign and owner not in (None, self._settings.name):
+            if may_be_foreign and owner is not None and owner != self._settings.name:
+                self._mention_owner(key, owner)
                 self._push(key, doubt, self._pause_s(doubt))
             else:
                 await self._end(key, doubt, outcome)
@@ -390,6 +395,19 @@ class Resolver:
         if retry_after is not None:
             pause_s = max(pause_s, min(retry_after, self._settings.ask_backoff_cap_s))
         self._push(key, doubt, pause_s)
+
+    def _mention_owner(self, key: BranchId, owner: str) -> None:
+        """Logs once for each other participant, because finding its reservations is normal in a shared database."""
+        if owner not in self._known_owners:
+            self._known_owners.add(owner)
+            _log.warning(
+                "reservation %s of %s is left to its participant, %s. If that is this participant's former name, run "
+                "`outlast participants move %s URL` with this participant's URL",
+                key.branch,
+                key.gid,
+                owner,
+                owner,
+            )
 
     async def _list_held(self) -> Listed | None:
         """Returns the prepared branches as of a moment after the call, or None if the manager is unavailable."""

@@ -59,7 +59,8 @@ class ServedManager:
         self._manager = manager
         self._settings = settings
         self._listings = Listings(manager.in_doubt)
-        self._resolver = Resolver(settings, self._finish, held=self._listings.get, rng=rng)
+        shares = getattr(manager, "may_share_database", False)
+        self._resolver = Resolver(settings, self._finish, held=self._listings.get, rng=rng, may_share_database=shares)
         self._discovery = Discovery(settings, self._resolver.discovered)
         # The metrics are not read before the intake exists.
         self._metrics = Metrics(

@@ -58,7 +58,7 @@ def queries(monkeypatch):
 
 
 @pytest.mark.parametrize("commits", [True, False], ids=["confirm", "cancel"])
-def test_a_reservation_waits_for_the_participant_that_made_it(dsn, queries, commits):
+def test_a_reservation_waits_for_the_participant_that_made_it(dsn, queries, caplog, commits):
     seats, goods = Desk(dsn, is_open=False), Desk(dsn, is_open=True)
     with testing.local_cluster(seats=seats.manager, goods=goods.manager) as url, SyncClient([url]) as client:
         branches = [Branch("seats", {"op": "hold"})]
@@ -69,6 +69,7 @@ def test_a_reservation_waits_for_the_participant_that_made_it(dsn, queries, comm
         before = queries["goods"]
         wait_until(lambda: goods.ended or queries["goods"] >= before + 3, "goods has found the reservation")
         assert goods.ended == []
+        assert caplog.text.count("is left to its participant, seats") == 1
         seats.is_open = True
         assert client.get(txn.gid, wait="ended").ended
         assert (seats.ended, goods.ended) == ([txn.gid], [])

@@ -17,7 +17,7 @@ from outlast.coordinator.http.parsing.requests import idempotency_key, resolutio
 from outlast.coordinator.http.routes.transactions import WAIT_HEADER
 from outlast.coordinator.reading.json_text import Malformed
 from outlast.coordinator.reading.names import valid_participant
-from outlast.coordinator.wire import IN_DOUBT_HEADER, request_from_wire
+from outlast.coordinator.wire import BRANCH_HEADER, IN_DOUBT_HEADER, request_from_wire
 from outlast.participants.server.problems import UNAVAILABLE
 from outlast.participants.server.routes import METHODS
 from tests.support.schemas import Described
@@ -98,7 +98,7 @@ def _is_branch(call: str, message: dict[str, Any], text: str) -> bool:
 
 
 def test_the_request_headers_of_nodes_are_described():
-    assert {name for *_, name in headers(NODE)} == {KEY_HEADER, WAIT_HEADER, IN_DOUBT_HEADER}
+    assert {name for *_, name in headers(NODE)} == {KEY_HEADER, WAIT_HEADER, IN_DOUBT_HEADER, BRANCH_HEADER}
     waits = {(method, path) for method, path, name in headers(NODE) if name == WAIT_HEADER}
     assert waits == {
         ("POST", "/v1/transactions"),
