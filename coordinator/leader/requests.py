@@ -463,8 +463,8 @@ class Requests:
         if answer is None:
             raise NotKnownYet(
                 f"the step {name} of {gid} is not waiting for an answer, because its participant has not reported it "
-                "as started. If the participant is down or the step is failing, `outlast tx show` says so; nothing was "
-                "done"
+                "as started to the current leader. If the participant is down, retry when it is back. If the step is "
+                "failing, `outlast tx show` says why; nothing was done"
             )
         if type(answer) is Done:
             # The step can no longer be refused, because a refused step is not compensated.

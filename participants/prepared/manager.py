@@ -140,9 +140,9 @@ class PreparedManager:
 
     batch_limit: int = 1
     batches_at_once: int = 8192
+    """High enough that branches wait for their locks, not for a turn. The server reserves some turns for commits."""
     may_share_database: bool = True
     """Tells the server that `in_doubt` may list the reservations of other participants."""
-    """High enough that branches wait for their locks, not for a turn. The server reserves some turns for commits."""
 
     def __init__(self, database: PreparedDatabase, settings: PreparedSettings) -> None:
         self.database: Final = database

@@ -12,7 +12,7 @@ while none of those is available.
 
 Participants that share a database find each other's branches. Any of them can end a prepared branch, but a reservation
 needs the confirm or cancel function of the participant that made it. A reservation is therefore left alone while the
-cluster is delivering its decision to a participant with another name.
+cluster says that it belongs to a participant with another name.
 
 One task serves all branches. It sleeps until the next query is due or something changes. A heap holds the queries by
 due time, and entries for branches that have ended meanwhile are dropped when they reach the top.
@@ -133,7 +133,7 @@ class _Response(NamedTuple):
     """The response to an outcome query.
 
     cluster: the node's cluster. Only a 404 names it, and older versions do not name it at all.
-    participant: to whom the cluster is still delivering the outcome of the branch that the query named, if any.
+    participant: the owner of the branch that the query named, if that branch is unfinished or was resolved manually.
     """
 
     status: int
@@ -401,12 +401,10 @@ class Resolver:
         if owner not in self._known_owners:
             self._known_owners.add(owner)
             _log.warning(
-                "reservation %s of %s is left to its participant, %s. If that is this participant's former name, run "
-                "`outlast participants move %s URL` with this participant's URL",
-                key.branch,
-                key.gid,
-                owner,
-                owner,
+                "%(own)s leaves a reservation of %(gid)s alone, because it belongs to %(owner)s. This is normal if the "
+                "two share a database. Only if you have renamed %(owner)s to %(own)s, run `outlast participants move "
+                "%(owner)s URL` with the URL of %(own)s",
+                {"own": self._settings.name, "gid": key.gid, "owner": owner},
             )
 
     async def _list_held(self) -> Listed | None:

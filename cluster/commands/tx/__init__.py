@@ -298,8 +298,7 @@ async def show(arguments: argparse.Namespace, caller: Caller) -> int:
 
     answer = await get(arguments.gid)
     if answer.status == 404:
-        hint = ". No transaction has this idempotency key. To search, use `outlast tx list --text`"
-        answer = await get(await gid_for_key(caller, arguments.gid, answer, hint))
+        answer = await get(await gid_for_key(caller, arguments.gid, answer))
     txn = transaction(answer)
     print_as_asked(arguments, txn)
     return OK if answer.status == 200 else not_yet(txn)

@@ -92,12 +92,11 @@ async def attempts_with_key(caller: Caller, key: str) -> list[dict[str, Any]]:
     return attempts
 
 
-async def gid_for_key(caller: Caller, key: str, not_found: ApiResponse, if_unknown: str = "") -> str:
+async def gid_for_key(caller: Caller, key: str, not_found: ApiResponse) -> str:
     """The gid of the latest attempt with this key. Raises `Refusal` or `Unreachable`.
 
     not_found: the 404 response to using `key` as a gid. A key such as order-17-2 looks like a gid, so the form does not
         tell them apart.
-    if_unknown: added to that response's error if no transaction has the key.
     """
     try:
         attempts = await attempts_with_key(caller, key)
@@ -106,7 +105,7 @@ async def gid_for_key(caller: Caller, key: str, not_found: ApiResponse, if_unkno
             raise  # the text is a known key
         raise Refusal(not_found, f"; the search by key failed too: {refusal.args[0].trouble}") from refusal
     if not attempts:
-        raise Refusal(not_found, if_unknown)
+        raise Refusal(not_found, ". No transaction has this idempotency key. To search, use `outlast tx list --text`")
     mention_latest_attempt(key, attempts)
     return str(attempts[-1]["gid"])
 

@@ -382,8 +382,8 @@ class Transactions(RouteGroup):
             if (txn := self._ledger.get(gid)) is not None:
                 if request.caller.role is Role.CLIENT:
                     require_participants(request.caller, [branch.participant for branch in txn.branches])
-                if name and txn.ended_at is None and name in owed_branches(txn):
-                    body["participant"] = next(branch.participant for branch in txn.branches if branch.name == name)
+                if (owner := _owner_of(txn, name)) is not None:
+                    body["participant"] = owner
             return answer(body)
 
         return await self._relay.run(request, here, extra=relayed.copy, wait_s=self._config.timing.proposal_timeout_s)
@@ -450,3 +450,12 @@ def _waits(missing: Waiting, sagas: str) -> bool:
 def _page(rows: list[bytes], more: str | None) -> bytes:
     """Join transactions that are JSON already into one answer, so that no long list is encoded at once."""
     return b'{"transactions":[' + b",".join(rows) + b'],"next":' + json_bytes(more) + b"}"
+
+
+def _owner_of(txn: Transaction, name: str) -> str | None:
+    """The participant of the branch `name`, as long as the cluster or an operator is responsible for ending it."""
+    for branch in txn.branches:
+        if branch.name == name:
+            is_owed = txn.ended_at is None and name in owed_branches(txn)
+            return branch.participant if is_owed or branch.resolved is not None else None
+    return None

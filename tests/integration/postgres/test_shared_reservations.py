@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from outlast import Branch, Operations, Refuse, SyncClient, testing
+from outlast.cluster.cli import main
 from outlast.cluster.local import in_process
 from outlast.participants.postgres import PostgresManager
 from outlast.participants.server import resolver
@@ -69,7 +70,19 @@ def test_a_reservation_waits_for_the_participant_that_made_it(dsn, queries, capl
         before = queries["goods"]
         wait_until(lambda: goods.ended or queries["goods"] >= before + 3, "goods has found the reservation")
         assert goods.ended == []
-        assert caplog.text.count("is left to its participant, seats") == 1
+        assert caplog.text.count("because it belongs to seats") == 1
         seats.is_open = True
         assert client.get(txn.gid, wait="ended").ended
         assert (seats.ended, goods.ended) == ([txn.gid], [])
+
+
+def test_a_reservation_that_an_operator_has_resolved_is_left_alone(dsn, queries):
+    seats, goods = Desk(dsn, is_open=False), Desk(dsn, is_open=True)
+    with testing.local_cluster(seats=seats.manager, goods=goods.manager) as url, SyncClient([url]) as client:
+        gid = client.submit([Branch("seats", {"op": "hold"})]).gid
+        assert main(["tx", "resolve", gid, "--branch", "seats", "--commit", "--url", url]) == 0
+        before = queries["goods"]
+        wait_until(lambda: goods.ended or queries["goods"] >= before + 3, "goods has found the reservation")
+        seats.is_open = True
+        wait_until(lambda: seats.ended or goods.ended, "the reservation has ended")
+        assert (seats.ended, goods.ended) == ([gid], [])
