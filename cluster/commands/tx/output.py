@@ -53,6 +53,7 @@ def print_transaction(txn: dict[str, Any]) -> None:
     if is_saga(txn) and txn["branches"]:  # an expired transaction keeps its outcome, but no branches
         for line in table((_HEADS, *_rows(txn))):
             print(f"  {line}")
+        _explain_unanswered_steps(txn)
     else:
         _print_branches(txn)
     if "heuristic" in txn:
@@ -132,8 +133,11 @@ def _dates(txn: dict[str, Any]) -> str:
     at = txn["ended_at"] or txn["decided_at"]
     if at:
         return f", {'ended' if txn['ended_at'] else 'decided'} {at}"
-    may_time_out = is_saga(txn) and txn.get("expires_at") and not pending_approval(txn)
-    return f", compensated if undecided by {txn['expires_at']}" if may_time_out else ""
+    if not is_saga(txn) or not txn.get("expires_at") or pending_approval(txn):
+        return ""
+    is_pivot_running = any(row.get("kind") == "pivot" and row["state"] == "running" for row in txn["branches"])
+    condition = "its pivot has not run" if is_pivot_running else "undecided"
+    return f", compensated if {condition} by {txn['expires_at']}"
 
 
 def _print_branches(txn: dict[str, Any]) -> None:
@@ -178,6 +182,16 @@ def _rows(txn: dict[str, Any]) -> Iterator[Sequence[str]]:
             branch["state"],
             "; ".join(_details(branch, waits.get(branch["branch"]), branches)),
         )
+
+
+def _explain_unanswered_steps(txn: dict[str, Any]) -> None:
+    """A new leader does not know which steps await approval, so `running` can hide a step that has already run."""
+    for each in txn.get("waiting_for", ()):
+        if each["for"] == "step" and each["down_since"]:
+            print(
+                f"  the step {each['branch']} may already have run, or be waiting for approval; "
+                f"the leader will know when {each['participant']} responds"
+            )
 
 
 def _in_order(branches: Mapping[str, dict[str, Any]]) -> Iterator[dict[str, Any]]:

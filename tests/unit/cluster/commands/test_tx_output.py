@@ -75,6 +75,21 @@ def test_a_running_saga_shows_what_each_step_did_returned_and_waits_for(printed)
     ]
 
 
+def test_a_step_whose_participant_is_down_may_already_have_run(printed):
+    waits = {"for": "step", "branch": "approval", "participant": "desk", **WAITING}
+    txn = saga(
+        step("approval", "running", kind="pivot", participant="desk"),
+        expires_at="2026-02-01T12:00:00.000Z",
+        waiting_for=[waits | {"down_since": "2026-01-31T13:00:00.000Z"}],
+    )
+    lines = printed(txn)
+    assert lines[0].endswith(", compensated if its pivot has not run by 2026-02-01T12:00:00.000Z")
+    assert lines[3:] == [
+        "  the step approval may already have run, or be waiting for approval; the leader will know when desk responds"
+    ]
+    assert printed(txn | {"waiting_for": [waits]})[3:] == []
+
+
 def test_an_aborted_saga_shows_what_is_stuck(printed):
     waits = {"for": "undo", "branch": "stock", "participant": "inventory", **WAITING}
     waits |= {"trouble": "disk full", "down_since": "2026-01-31T13:00:00.000Z", "stuck": True}
