@@ -191,7 +191,8 @@ def _show(report: Report) -> None:
             print(f"  {flight.gid}  {flight.state}, started {lasting(flight.age_s)} ago: {why}")
         if len(report.in_flight) > _SHOWN:
             print(f"  and {len(report.in_flight) - _SHOWN} newer ones (--json shows all)")
-    if report.restart is not None and report.restart.why != cluster.NOTHING_IN_FLIGHT:
+    needs_advice = report.status is not Status.WELL  # a healthy cluster has transactions in flight, too
+    if needs_advice and report.restart is not None and report.restart.why != cluster.NOTHING_IN_FLIGHT:
         heading = "next step" if report.restart.helps else "restarting the running nodes will not help"
         print(f"{heading}: {report.restart.why}")
     print(f"inspected: {', '.join(report.seen) or 'nothing'}")

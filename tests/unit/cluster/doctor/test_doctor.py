@@ -5,9 +5,10 @@ from pathlib import Path
 import pytest
 
 from outlast.cluster.cli import parser
+from outlast.cluster.commands.doctor import _show
 from outlast.cluster.commands.nodes import participant_access
 from outlast.cluster.doctor import cluster, expiry, mariadb, participants, postgres, sagas
-from outlast.cluster.doctor.findings import Finding, Report, Severity, Status, Unseen
+from outlast.cluster.doctor.findings import Finding, Report, Restart, Severity, Status, Unseen
 from outlast.cluster.doctor.mariadb import MariaDbFacts, Transaction
 from outlast.cluster.doctor.participants import ParticipantFacts
 from outlast.cluster.doctor.postgres import Lock, PostgresFacts, Prepared, Waiter, waiters_behind
@@ -813,3 +814,12 @@ def test_participant_access_comes_from_the_local_cluster_or_from_options(tmp_pat
     assert participant_access(asked) == (None, None)
     (tmp_path / "participant-token").write_text("t")
     assert participant_access(asked) == (tmp_path / "participant-token", tmp_path / "ca.pem"), "as `certs` makes them"
+
+
+def test_advice_about_restarts_is_printed_only_if_something_is_wrong(capsys):
+    report = Report(seen=["node n1"], restart=Restart(helps=False, why="a new leader would wait, too"))
+    _show(report)
+    assert "restart" not in capsys.readouterr().out
+    report.note("participant orders", "it is not responding")
+    _show(report)
+    assert "restarting the running nodes will not help: a new leader would wait, too" in capsys.readouterr().out
