@@ -57,14 +57,15 @@ def watch_new_refusal(refusal: Exception) -> None:
     if frame is None or (offset := discarding_offset(frame)) is None:
         return
     # A built-in function can create and return a refusal too, as in a test of `pickle.loads(pickle.dumps(error))`.
-    if _is_named_on_line(frame.f_code, frame.f_lineno, type(refusal).__name__):
+    names, kind = _names_on_line(frame.f_code, frame.f_lineno), type(refusal)
+    if kind.__name__ in names or any(frame.f_globals.get(alias) is kind for alias in names):
         watcher.suspect(refusal, frame.f_code, offset)
 
 
 @lru_cache(maxsize=256)
-def _is_named_on_line(code: CodeType, line: int, name: str) -> bool:
+def _names_on_line(code: CodeType, line: int) -> frozenset[str]:
     on_line = (each for each in dis.get_instructions(code) if each.positions and each.positions.lineno == line)
-    return any(each.argval == name for each in on_line if each.opname.startswith("LOAD"))
+    return frozenset(each.argval for each in on_line if each.opname.startswith("LOAD") and isinstance(each.argval, str))
 
 
 def _initializes(frame: FrameType, refusal: Exception) -> bool:

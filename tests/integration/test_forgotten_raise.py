@@ -7,6 +7,7 @@ import pytest
 
 import outlast
 from outlast import Refuse
+from outlast import Refuse as Decline
 from outlast.participants.calls import call
 from tests.support.any_bench import alarms, bench, mariadb_bench, on, postgres_bench, sqlite_bench
 from tests.support.roles import NOT_REFUSABLE, PAY, REFUSABLE, run_as
@@ -36,6 +37,11 @@ def forgets_to_raise_a_subclass(branch):
     branch.execute(PAY)
 
 
+def forgets_to_raise_an_alias(branch):
+    Decline("no_funds")
+    branch.execute(PAY)
+
+
 def forgets_raise_and_catches_everything(branch):
     with suppress(Exception):
         outlast.Refuse(
@@ -53,7 +59,12 @@ async def forgets_raise_in_a_coroutine(branch):
 @on("sqlite", "postgres", "mariadb")
 @pytest.mark.parametrize("role", REFUSABLE)
 async def test_a_forgotten_raise_refuses_the_branch(bench, role):
-    for function in (forgets_raise, forgets_to_raise_a_subclass, forgets_raise_and_catches_everything):
+    for function in (
+        forgets_raise,
+        forgets_to_raise_a_subclass,
+        forgets_to_raise_an_alias,
+        forgets_raise_and_catches_everything,
+    ):
         reason = await run_as(bench, role, function)
         assert reason.startswith("not_raised: ")
         assert reason.endswith("write `raise Refuse(...)`")
