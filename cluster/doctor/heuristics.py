@@ -23,9 +23,9 @@ def _heuristic(txn: Mapping[str, Any]) -> Finding:
         repair = "correct the data manually"
         if any(row["heuristic"] == "unknown" for row in rows):
             repair = (
-                "first check that the participant is registered at the right URL and uses the right database. If you "
-                "correct either, Outlast may still apply the decision, so a manual repair would duplicate the work. If "
-                "the record is really lost, correct the data manually"
+                "first check that the participant is registered at the right URL and uses the right database. If one "
+                "of them is wrong, correct it: Outlast may then find the record and apply the decision, so a manual "
+                "repair would duplicate the work. If the record is really lost, correct the data manually"
             )
             names += (
                 " (the participant has no record of work that it acknowledged: Outlast's tables may have been dropped,"

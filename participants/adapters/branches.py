@@ -39,7 +39,10 @@ class Held:
 
 @dataclass(frozen=True, slots=True)
 class Unchanged:
-    """Returned by `prepare`: the branch is read-only, so no commit or abort will follow."""
+    """Returned by `prepare`: the branch is read-only, so `commit` is not called.
+
+    `abort` may still be called to clean up, without the payload.
+    """
 
     result: Any = None
 
