@@ -3,6 +3,7 @@
 import dis
 import sys
 import weakref
+from collections import ChainMap
 from collections.abc import Callable
 from contextvars import ContextVar, Token
 from functools import lru_cache, partial
@@ -57,9 +58,17 @@ def watch_new_refusal(refusal: Exception) -> None:
     if frame is None or (offset := discarding_offset(frame)) is None:
         return
     # A built-in function can create and return a refusal too, as in a test of `pickle.loads(pickle.dumps(error))`.
-    names, kind = _names_on_line(frame.f_code, frame.f_lineno), type(refusal)
-    if kind.__name__ in names or any(frame.f_globals.get(alias) is kind for alias in names):
+    if _line_mentions(frame, type(refusal)):
         watcher.suspect(refusal, frame.f_code, offset)
+
+
+def _line_mentions(frame: FrameType, kind: type) -> bool:
+    """Whether the line that `frame` is running refers to the class, by its own name or by an alias."""
+    names = _names_on_line(frame.f_code, frame.f_lineno)
+    if kind.__name__ in names:
+        return True
+    variables = ChainMap(frame.f_locals, frame.f_globals)
+    return any(variables.get(name) is kind for name in names)
 
 
 @lru_cache(maxsize=256)

@@ -42,6 +42,13 @@ def forgets_to_raise_an_alias(branch):
     branch.execute(PAY)
 
 
+def forgets_to_raise_a_local_alias(branch):
+    from outlast import Refuse as Reject
+
+    Reject("no_funds")
+    branch.execute(PAY)
+
+
 def forgets_raise_and_catches_everything(branch):
     with suppress(Exception):
         outlast.Refuse(
@@ -63,6 +70,7 @@ async def test_a_forgotten_raise_refuses_the_branch(bench, role):
         forgets_raise,
         forgets_to_raise_a_subclass,
         forgets_to_raise_an_alias,
+        forgets_to_raise_a_local_alias,
         forgets_raise_and_catches_everything,
     ):
         reason = await run_as(bench, role, function)
