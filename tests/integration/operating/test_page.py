@@ -415,6 +415,18 @@ async def test_an_operator_decides_a_saga_whose_pivot_does_not_answer(tab, node,
     await tab.sees("Committed after")
 
 
+async def test_a_step_whose_participant_is_down_is_not_shown_as_running(tab, node, scripted):
+    await node.register("post", scripted.url)
+    scripted.rule = hang
+    gid = await submitted(node, protocol="saga", branches=[{"participant": "post"}], wait="none", timeout_s=3600)
+    await eventually(lambda: any(each.call == "do" for each in scripted.heard))
+    await tab.go(f"{node.url}/#/tx/{gid}")
+    await tab.sees("is running its step")
+    await scripted.stop()
+    await tab.sees("may already have run its step, or be waiting for approval. The leader will know when post responds")
+    assert "is running its step" not in await tab.run("document.body.innerText")
+
+
 async def waiting_for_approval(node, scripted, *, kind="step", key=None):
     scripted.rule = on("do", saying({"state": "started"}), on("halt", saying({"state": "started"})))
     await node.register("people", scripted.url)
