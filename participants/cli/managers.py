@@ -66,15 +66,17 @@ def load_operations(where: str) -> Operations:
     if not module or not colon or not name:
         raise SettingsError(f"--operations {where} is not MODULE:NAME, such as mypackage.stock:operations")
     try:
-        found = getattr(importlib.import_module(module), name)
+        imported = importlib.import_module(module)
     except ModuleNotFoundError as error:
         raise SettingsError(
             f"--operations {where}: {error}; modules are looked up in the current directory and on PYTHONPATH"
         ) from error
-    except AttributeError as error:
-        raise SettingsError(f"--operations {where}: {error}") from error
     except Exception as error:  # whatever the user's own code raises
         raise SettingsError(f"--operations {where}: {type(error).__name__} {_place(error)}: {error}") from error
+    try:
+        found = getattr(imported, name)
+    except AttributeError as error:
+        raise SettingsError(f"--operations {where}: {error}") from error
     if not isinstance(found, Operations):
         raise SettingsError(
             f"--operations {where} is a {type(found).__name__}, not outlast.participants.operations.Operations"

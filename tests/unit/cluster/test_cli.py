@@ -164,7 +164,7 @@ def test_a_participant_that_cannot_be_served(capsys: pytest.CaptureFixture[str],
     ("last_line", "says"),
     [
         ("operations.operation('add')(lambda branch, account: None)", "TypeError in {file}, line 3: operation 'add'"),
-        ("operations.nothing", "no attribute 'nothing'"),
+        ("operations.nothing", "AttributeError in {file}, line 3: 'Operations' object has no attribute 'nothing'"),
         ("1 / 0", "ZeroDivisionError in {file}, line 3"),
         ("1 +", "SyntaxError"),
     ],
