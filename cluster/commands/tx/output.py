@@ -190,7 +190,7 @@ def _explain_unanswered_steps(txn: dict[str, Any]) -> None:
         if each["for"] == "step" and each["down_since"]:
             print(
                 f"  the step {each['branch']} may already have run, or be waiting for approval; "
-                f"the leader will know when {each['participant']} responds"
+                f"the leader will know once {each['participant']} responds"
             )
 
 

@@ -17,18 +17,18 @@ const AWAITED = {
   ack: () => "has not acknowledged the decision, and may hold its locks or reservations",
   operator: () => "contradicts the decision: an operator must investigate",
   application: () => "The application has not requested the commit yet",
-  step: ({ branch, participant, down_since }, txn) => (!eventOf(txn) ? stepProgress(participant, down_since)
+  step: ({ branch, participant, ...delivery }, txn) => (!eventOf(txn) ? stepProgress(participant, delivery)
     : branch === DELIVERED ? `is waiting for ${participant} to record the delivery`
     : `is waiting for ${participant} to confirm that it has handled the event`),
-  undo: () => "is compensating its step",
+  undo: () => "has not finished compensating its step",
   completion: () => "has started its step, and is waiting for someone to complete it",
   date: (each) => `is waiting until ${clock(each.until)}`,
 };
 
-/** A new leader learns from the participant whether a step has run, so it cannot know while that is down. */
-function stepProgress(participant, downSince) {
-  return downSince ? `may already have run its step, or be waiting for approval. The leader will know when ${participant} responds.`
-    : "is running its step";
+/** Without a response, the leader cannot tell whether the participant has received the step. */
+function stepProgress(participant, { trouble, down_since }) {
+  if (down_since) return `has no result yet, because ${participant} is unreachable. The step may already have run.`;
+  return trouble ? "has no result yet" : "is running its step";
 }
 
 /** Show the transaction. `changed` is called after an operator's action. */

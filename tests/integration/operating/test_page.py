@@ -415,15 +415,15 @@ async def test_an_operator_decides_a_saga_whose_pivot_does_not_answer(tab, node,
     await tab.sees("Committed after")
 
 
-async def test_a_step_whose_participant_is_down_is_not_shown_as_running(tab, node, scripted):
+async def test_a_step_whose_participant_hangs_or_is_down_is_not_shown_as_running(tab, node, scripted):
     await node.register("post", scripted.url)
     scripted.rule = hang
     gid = await submitted(node, protocol="saga", branches=[{"participant": "post"}], wait="none", timeout_s=3600)
     await eventually(lambda: any(each.call == "do" for each in scripted.heard))
     await tab.go(f"{node.url}/#/tx/{gid}")
-    await tab.sees("is running its step")
+    await tab.sees("post has no result yet")
     await scripted.stop()
-    await tab.sees("may already have run its step, or be waiting for approval. The leader will know when post responds")
+    await tab.sees("has no result yet, because post is unreachable. The step may already have run.")
     assert "is running its step" not in await tab.run("document.body.innerText")
 
 

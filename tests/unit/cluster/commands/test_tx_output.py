@@ -85,7 +85,7 @@ def test_a_step_whose_participant_is_down_may_already_have_run(printed):
     lines = printed(txn)
     assert lines[0].endswith(", compensated if its pivot has not run by 2026-02-01T12:00:00.000Z")
     assert lines[3:] == [
-        "  the step approval may already have run, or be waiting for approval; the leader will know when desk responds"
+        "  the step approval may already have run, or be waiting for approval; the leader will know once desk responds"
     ]
     assert printed(txn | {"waiting_for": [waits]})[3:] == []
 
