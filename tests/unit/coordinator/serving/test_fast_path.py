@@ -292,6 +292,11 @@ async def test_requests_cannot_be_smuggled_in_a_body(headers: str) -> None:
             assert json.loads((await line.ask(request("GET /branches"))).body)["total"] == 0
 
 
+def socket_buffer_limit() -> int:
+    """The most bytes that the kernel buffers in one direction of a TCP connection. It differs between machines."""
+    return sum(int(Path("/proc/sys/net/ipv4", name).read_text().split()[-1]) for name in ("tcp_rmem", "tcp_wmem"))
+
+
 @pytest.mark.slow
 async def test_a_client_that_never_reads_blocks_only_itself() -> None:
     raw = request("GET /page/main.js")
@@ -312,8 +317,7 @@ async def test_a_client_that_never_reads_blocks_only_itself() -> None:
             await eventually(full)
             async with connected(port) as line:
                 assert (await line.ask(raw)).status == 200
-            # What this machine's sockets hold is all: the server itself takes in little, and nothing more.
-            assert sent < 32 << 20
+            assert sent < socket_buffer_limit() + (8 << 20), "the server must stop reading"
 
 
 async def test_a_late_reader_gets_all_responses() -> None:
