@@ -65,7 +65,7 @@ function steps(txn, timings) {
   const heads = Array.from({ length: count }, (_, index) => [`Stage ${index + 1}`]);
   const columns = [make("col", { class: "names" }), ...heads.map(() => make("col"))];
   const cell = (branch) => [
-    bar(branch.state),
+    stepBar(txn, branch),
     timings.filter((each) => each.branch === branch.branch).map((each) => timing(branch, each)),
   ];
   const isUnknown = !timings.length && txn.branches.some((branch) => branch.kind !== "wait" && branch.state === "done");
@@ -77,6 +77,12 @@ function steps(txn, timings) {
     isUnknown && make("p", { class: "quiet" },
       make("small", {}, "Durations and attempts are known only for steps that the current leader ran recently.")),
   ];
+}
+
+/** A step's state records what the leader has requested. An unreachable participant may not be working on it. */
+function stepBar(txn, { branch, state }) {
+  const isUnreachable = txn.waiting_for?.some((each) => each.branch === branch && each.down_since);
+  return isUnreachable && ["running", "undoing"].includes(state) ? bar("unreachable", "bad") : bar(state);
 }
 
 /** For example `1.2 s, 3 attempts`, or `compensation: 8 s so far, 2 failed attempts`. */

@@ -425,6 +425,7 @@ async def test_a_step_whose_participant_hangs_or_is_down_is_not_shown_as_running
     await scripted.stop()
     await tab.sees("has no result yet, because post is unreachable. The step may already have run.")
     assert "is running its step" not in await tab.run("document.body.innerText")
+    assert await tab.run("document.querySelector('.timeline .bar').textContent") == "unreachable"
 
 
 async def waiting_for_approval(node, scripted, *, kind="step", key=None):
