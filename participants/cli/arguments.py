@@ -46,7 +46,7 @@ def add_server_arguments(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="URL",
-        help="a node to ask for the outcome of in-doubt branches; repeat for each node",
+        help="a node to ask for the outcome of in-doubt branches, and to send events through; repeat for each node",
     )
     parser.add_argument(
         "--caller-token-file",
