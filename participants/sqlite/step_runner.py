@@ -76,7 +76,8 @@ class StepRunner:
             if reaction.record.state is StepState.REFUSING:
                 # The compensation waits until this record is durable. Otherwise a crash could cause the operation to be
                 # called again after its compensation, and an external service would repeat its earlier answer.
-                return Pending(gid=message.gid, branch=message.branch, reason=reaction.record.reason)
+                # The answer has no reason, because a reason means that the operation has failed and will run again.
+                return Pending(gid=message.gid, branch=message.branch)
             stored = reaction.record
 
     def _done(

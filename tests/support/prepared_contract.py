@@ -60,6 +60,8 @@ class Bench:
     """What the application's marker raises when a tombstone is there."""
     missed = "connection_lost"
     """Why an operation is not done that does not reach another service."""
+    missed_step = missed
+    """The reason in the `Pending` answer to such a step. None if the step is refused, and will not run again."""
     keeps_connections = False
     """Whether a prepared branch keeps a connection of its own for its decision."""
 

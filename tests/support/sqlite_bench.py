@@ -93,6 +93,7 @@ reservation_contract.register(AtOnce(operations), SqliteBooks)
 
 class SqliteBench(Bench):
     missed = "operation_failed"
+    missed_step = None
 
     def __init__(self, folder: Path) -> None:
         super().__init__()

@@ -158,7 +158,7 @@ def refused(gid: str, reason: str) -> Refused:
     return Refused(gid=gid, branch="b", reason=reason)
 
 
-def pending(gid: str, reason: str) -> Pending:
+def pending(gid: str, reason: str | None) -> Pending:
     return Pending(gid=gid, branch="b", reason=reason)
 
 
@@ -327,7 +327,7 @@ class StepContract:
             assert await insist(partial(do, bench, gid, op="call", account="ann", how=how)) == refused(gid, "no")
         else:
             # It may pass, and whatever it has left there stays until it does, or is undone.
-            assert answer == pending(gid, "later" if how == "fail" else bench.missed)
+            assert answer == pending(gid, "later" if how == "fail" else bench.missed_step)
             assert ("ConnectionRefusedError: the bank is closed" in caplog.text) is (how == "miss")
             assert {f"{gid}/b"} == TRACES
             await bench.restart()
@@ -349,6 +349,7 @@ class StepContract:
         gid = bench.gid()
         assert await do(bench, gid, op="call", account="ann", how="fail") == pending(gid, "later")
         await bench.restart(Operations())
+        assert isinstance(await do(bench, gid, op="call", account="ann", how="fail"), Pending)
         for _ in range(2):
             answer = await do(bench, gid, op="call", account="ann", how="fail")
             assert answer == pending(gid, "unknown_operation: call")

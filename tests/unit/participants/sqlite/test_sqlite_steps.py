@@ -193,7 +193,8 @@ async def test_a_failed_compensation_has_no_effect_and_is_retried(bench, how, re
 
 async def test_external_effects_of_a_refused_operation_are_compensated(bench):
     refused = Refused(gid="shop-1-1", branch="b", reason="no")
-    assert await bench.send(do(1, "call", how="no")) == Pending(gid="shop-1-1", branch="b", reason="no")
+    first = await bench.send(do(1, "call", how="no"))
+    assert first == Pending(gid="shop-1-1", branch="b"), "a reason would be logged as a failure that will be retried"
     assert (bench.elsewhere, bench.steps()) == ({"shop-1-1/b": "called"}, {1: "refusing"})
     bench.elsewhere["line"] = "busy"
     assert await bench.send(do(1, "call")) == Pending(gid="shop-1-1", branch="b", reason="busy")
