@@ -245,9 +245,10 @@ class Runner:
                 raise Refuse("connection_lost", retryable=True) from error
         connection.terminate()
         _log.error(
-            "ALARM: the operation of %s ended the transaction in its database; its earlier changes may be "
-            "committed, whatever the decision: remove COMMIT, ROLLBACK and PREPARE TRANSACTION from the operation. "
-            "RESET ALL or a change of application_name also causes this alarm, although neither commits anything",
+            "ALARM: the operation of %s ended the transaction in its database. Its changes from both before and "
+            "after that statement may be committed, whatever the decision. Check the data, and remove COMMIT, ROLLBACK "
+            "and PREPARE TRANSACTION from the operation. RESET ALL or a change of application_name also causes this "
+            "alarm, although neither commits anything",
             about,
         )
         raise Refuse(ENDED_BY_OPERATION)
