@@ -3,9 +3,14 @@
 A refusal's stored reason is only `operation_failed`, and a repeated message is answered from that record. The exception
 is kept here instead of in the database, because its message may hold secrets. Like the log, this memory belongs to the
 whole process: a gid names its cluster, so branches of different servers do not collide.
+
+A compensation's exception is kept separately. A step that is compensated after its refusal reports the refusal last,
+and the exception that caused the refusal must still be known then.
 """
 
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from outlast.coordinator.protocol.causes import EXCEPTION_LENGTH, one_line
@@ -13,7 +18,7 @@ from outlast.coordinator.protocol.causes import EXCEPTION_LENGTH, one_line
 from .manager import BranchId
 
 REMEMBERED_LIMIT: Final = 10_000
-"""The number of branches whose exception is remembered. Beyond it, the oldest is dropped."""
+"""The number of exceptions that are remembered. Beyond it, the oldest is dropped."""
 
 
 class ExceptionSummary(NamedTuple):
@@ -27,7 +32,9 @@ class ExceptionSummary(NamedTuple):
         return one_line(f"{self.kind}: {self.message}" if with_message and self.message else self.kind)
 
 
-_exceptions: Final[dict[BranchId, ExceptionSummary]] = {}
+_exceptions: Final[dict[tuple[BranchId, bool], ExceptionSummary]] = {}
+"""By branch, and by whether the exception is from a compensation."""
+_compensating: Final[set[BranchId]] = set()
 _lock: Final = threading.Lock()
 """SQLite's operations run in other threads than the server."""
 
@@ -45,18 +52,33 @@ def summarize(error: BaseException) -> ExceptionSummary:
     return ExceptionSummary(name, message)
 
 
+@contextmanager
+def compensating(key: BranchId) -> Iterator[None]:
+    """Attributes the step's exceptions in this block to its compensation."""
+    _compensating.add(key)
+    try:
+        yield
+    finally:
+        _compensating.discard(key)
+
+
+def is_compensating(key: BranchId) -> bool:
+    """Whether the step's compensation is running."""
+    return key in _compensating
+
+
 def remember(key: BranchId, error: BaseException) -> None:
     """Records `error` as the branch's latest exception."""
-    summary = summarize(error)
+    entry, summary = (key, is_compensating(key)), summarize(error)
     with _lock:
-        _exceptions.pop(key, None)
-        _exceptions[key] = summary
+        _exceptions.pop(entry, None)
+        _exceptions[entry] = summary
         if len(_exceptions) > REMEMBERED_LIMIT:
             del _exceptions[next(iter(_exceptions))]
 
 
-def described(key: BranchId, *, with_message: bool) -> str | None:
+def described(key: BranchId, *, with_message: bool, of_compensation: bool = False) -> str | None:
     """Returns the class of the branch's latest exception, and optionally its message. None if there is none."""
     with _lock:
-        found = _exceptions.get(key)
+        found = _exceptions.get((key, of_compensation))
     return None if found is None else found.text(with_message=with_message)

@@ -82,7 +82,7 @@ from .calls.started import Started as Started  # noqa: PLC0414  # likewise
 from .calls.thread_pool import ThreadPool
 from .calls.wrappers import name_of, warn_if_decorated_later
 from .events.event import EventKey as EventKey  # noqa: PLC0414  # likewise
-from .failed_operations import remember, summarize
+from .failed_operations import is_compensating, remember, summarize
 from .manager import BranchId
 from .registered import After as After  # noqa: PLC0414  # likewise
 from .registered import RegisteredFunction
@@ -539,7 +539,8 @@ def refusal_of(error: BaseException, about: BranchId | str) -> Refuse:
     if isinstance(about, BranchId):
         remember(about, error)
         with_traceback = needs_traceback(about, error)
-        about = f"branch {about.branch} of {about.gid}"
+        work = "the compensation of step" if is_compensating(about) else "branch"
+        about = f"{work} {about.branch} of {about.gid}"
     if with_traceback:
         _log.error("unhandled exception in %s", about, exc_info=error)
     else:

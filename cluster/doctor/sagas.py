@@ -7,6 +7,7 @@ been deleted. A saga may be open for days, so its age alone is not a problem.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from outlast.coordinator.protocol.causes import is_unhandled_exception
 from outlast.participants.events.event import DELIVERED
 
 from ..response_checks import awaited, with_exception
@@ -98,7 +99,7 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
         first = "retries cannot supply the missing result, so"
     if each["for"] == "operator":
         said = "it has no record of the step, although it had acknowledged the step"
-    elif said == "operation_failed":
+    elif is_unhandled_exception(said):
         said = f"{with_exception(said, each)}; the participant's log has the traceback"
     return Finding(
         severity=Severity.CRITICAL if stuck else Severity.WARNING,

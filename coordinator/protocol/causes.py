@@ -10,6 +10,9 @@ from typing import Final
 OPERATION_FAILED: Final = "operation_failed"
 """The reason of a refusal or a retry after an unhandled exception in an operation. Programs compare it."""
 
+COMPENSATION_FAILED: Final = "compensation_failed"
+"""Begins the reason for retrying a step that has refused, but cannot report that until it has been compensated."""
+
 EXCEPTION_LENGTH: Final = 300
 """The most characters of such an exception, its class and its message together, that are passed on."""
 
@@ -46,6 +49,23 @@ def cause_in(body: object) -> Cause | None:
 def cause_of(text: str | None) -> Cause | None:
     """The inverse of `Cause.text`; None for any other text."""
     return _BY_TEXT.get(text)
+
+
+def compensation_failed(refusal: str, failure: str) -> str:
+    """The reason for retrying a step that was refused with `refusal`, and whose compensation failed with `failure`."""
+    return f"{COMPENSATION_FAILED}: the step was refused ({refusal:.300}), but was not compensated ({failure:.300})"
+
+
+def is_compensation_failure(reason: str | None) -> bool:
+    """Whether `reason` comes from `compensation_failed`."""
+    return reason is not None and reason.startswith(f"{COMPENSATION_FAILED}: ")
+
+
+def is_unhandled_exception(reason: str | None) -> bool:
+    """Whether `reason` reports an unhandled exception, either in an operation or in the compensation of a refusal."""
+    if reason is not None and is_compensation_failure(reason):
+        return reason.endswith(f"({OPERATION_FAILED})")
+    return reason == OPERATION_FAILED
 
 
 def one_line(text: str) -> str:

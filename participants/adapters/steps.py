@@ -21,12 +21,12 @@ from outlast.coordinator.protocol.messages import (
 )
 
 from ..calls import started
-from ..failed_operations import remember
+from ..failed_operations import compensating, remember
 from ..manager import BranchId
 from ..operations import Refuse, outcome_of, refused
 from ..records.branch_tables import Records
 from ..rules.branch import Horizon
-from ..rules.step import HALTED_REASON, Reaction, StepRecord, StepState, StepWork, to_undo
+from ..rules.step import HALTED_REASON, Reaction, StepRecord, StepState, StepWork, not_undone, to_undo
 from ..rules.step import finish as finish_step
 from ..rules.step import receive as receive_step
 from .doubtful_outcomes import lost_response
@@ -82,7 +82,7 @@ class StepRunner:
                 known = before if isinstance(outcome, Refused) else stored
                 reaction = finish_step(known, message, outcome, undo_refused=attempt.needs_undo)
             elif reaction.work is StepWork.UNDO and (why := await self._compensate(key, stored, message, unsent)):
-                return Pending(gid=key.gid, branch=key.branch, reason=why)
+                return not_undone(stored, message, why)
             if reaction.record != stored or not self._file.has_saved(gid.cluster, horizon):
                 store = partial(self._store, gid, key, stored, reaction.record)
                 await self._methods.watch(key, self._file.save(gid.cluster, horizon, store))
@@ -201,7 +201,8 @@ class StepRunner:
                 else:
                     await self._methods.end("undo", key, payload, done)
         except Exception as error:  # noqa: BLE001  # whatever it raises, it is called again
-            return _failure_reason(error, key, "the compensation of step")
+            with compensating(key):
+                return _failure_reason(error, key, "the compensation of step")
         return None
 
 

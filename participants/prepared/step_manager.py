@@ -19,11 +19,12 @@ from typing import Any, Final
 
 from outlast.coordinator.protocol.messages import Answer, Do, Gid, Pending, StepRequest, Undo
 
+from ..failed_operations import compensating
 from ..manager import BranchId, Envelope, KnownSteps, Unavailable
 from ..operations import After, Operations, Refuse, refused
 from ..records.step_tables import ScanPosition, ended_of
 from ..rules.branch import Horizon
-from ..rules.step import Reaction, Sagas, StepRecord, StepState, StepWork, finish, receive, to_undo
+from ..rules.step import Reaction, Sagas, StepRecord, StepState, StepWork, finish, not_undone, receive, to_undo
 from .branch_rows import KeyTaken
 from .database import NUMBER_LIMIT
 from .settings import PreparedSettings
@@ -107,6 +108,8 @@ class Steps:
             except KeyTaken:
                 stored = None
             except Refuse as error:
+                if reaction.work is StepWork.UNDO:
+                    return not_undone(stored, message, error.reason)
                 return _pending(message, error.reason)
         raise Unavailable(f"branch {message.branch} of {message.gid} keeps being changed by other sessions")
 
@@ -129,7 +132,8 @@ class Steps:
             await self._operations.followed(After.UNDO, target, payload, result, within_s=within_s)
             return reaction.record
 
-        return await self._database.work(gid, branch, stored, undo, expires_s, meanwhile=UNDOING)
+        with compensating(BranchId(message.gid, branch)):
+            return await self._database.work(gid, branch, stored, undo, expires_s, meanwhile=UNDOING)
 
     async def _done(
         self, gid: Gid, message: StepRequest, stored: StepRecord, begun: StepRecord, expires_s: float

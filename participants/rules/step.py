@@ -25,8 +25,8 @@ It then acts on `reaction.work`:
   work with the payload of `reaction.record`, then continue with `finish(stored, message, outcome)`, where `stored` is
   the record that is stored at that point.
 - `StepWork.UNDO`: run the compensation with the values from `to_undo`, store `reaction.record`, and send
-  `reaction.answer`. If the compensation fails, roll it back and answer `Pending` with the reason. The coordinator
-  retries the message.
+  `reaction.answer`. If the compensation fails, roll it back and answer with `not_undone`. The coordinator retries the
+  message.
 
 If `finish` returns an answer of None, store the record, then call `receive` with the same message again.
 
@@ -55,6 +55,7 @@ from enum import Enum, auto
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from outlast.coordinator.protocol.causes import compensation_failed
 from outlast.coordinator.protocol.messages import (
     Acked,
     Answer,
@@ -83,6 +84,9 @@ HALTED_REASON: Final = "halted"
 
 _DEFECT: Final = "operation_failed"
 """The reason for refusing a step whose operation raised an exception other than `Refuse`."""
+
+_LOCKED: Final = "locked"
+"""Begins the reason for a lock conflict."""
 
 
 class StepState(Enum):
@@ -287,6 +291,15 @@ def to_undo(record: StepRecord, message: StepRequest) -> tuple[bytes, bytes | No
     """
     result = message.result if record.state is _STARTED and isinstance(message, Undo) else record.result
     return record.payload or b"null", result
+
+
+def not_undone(record: StepRecord, message: StepRequest, reason: str) -> Pending:
+    """Returns the answer to `message` after the step's compensation has failed with `reason`."""
+    # Unless the coordinator asked for the compensation, it would take the failure for that of the operation.
+    # A lock conflict is routine, and keeps its usual form.
+    if not isinstance(message, Undo) and reason.partition(":")[0] != _LOCKED:
+        reason = compensation_failed(record.reason or HALTED_REASON, reason)
+    return Pending(gid=message.gid, branch=message.branch, reason=reason)
 
 
 def _begun(record: StepRecord, message: StepRequest) -> StepRecord:

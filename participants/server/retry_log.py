@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from math import inf
 from typing import Final
 
-from outlast.coordinator.protocol.causes import OPERATION_FAILED
+from outlast.coordinator.protocol.causes import OPERATION_FAILED, is_compensation_failure
 from outlast.coordinator.protocol.messages import Abort, Commit, Do, Pending, Request, Undo
 
 from ..blockers import LOCKED
@@ -37,7 +37,7 @@ class RetryLog:
 
     def report(self, message: Request, answer: Pending, now_s: float) -> None:
         """Logs the reason in `answer`, if it reports a failure and the rate limit allows."""
-        work = _WORK.get(type(message))
+        work = _WORK.get(Undo if is_compensation_failure(answer.reason) else type(message))
         if work is None or answer.reason is None or answer.reason.partition(":")[0] in _NOT_LOGGED:
             return
         if now_s >= self._reset_at_s:

@@ -20,11 +20,12 @@ from outlast.coordinator.protocol.messages import (
     StepRequest,
 )
 
+from ..failed_operations import compensating
 from ..manager import BranchId, Envelope
 from ..operations import After, Refuse, refused
 from ..records.step_tables import EndedSagas, StepTables
 from ..rules.branch import Horizon, observe
-from ..rules.step import StepRecord, StepState, StepWork, finish, receive, to_undo
+from ..rules.step import StepRecord, StepState, StepWork, finish, not_undone, receive, to_undo
 from .branch import Blocked
 from .work import Worker
 
@@ -68,7 +69,7 @@ class StepRunner:
             elif reaction.work is StepWork.UNDO:
                 why = refusal or self._undone(envelope.id, stored, message)
                 if why is not None:
-                    return Pending(gid=message.gid, branch=message.branch, reason=why.reason)
+                    return not_undone(stored, message, why.reason)
             if reaction.record != stored:
                 self._records.save(gid, message.branch, reaction.record, self._now())
             if reaction.answer is not None:
@@ -95,7 +96,8 @@ class StepRunner:
     def _undone(self, key: BranchId, stored: StepRecord, message: StepRequest) -> Refuse | None:
         """Runs the compensation. Returns None on success, and otherwise the refusal."""
         try:
-            self._worker.follow(After.UNDO, key, *to_undo(stored, message))
+            with compensating(key):
+                self._worker.follow(After.UNDO, key, *to_undo(stored, message))
         except Blocked:
             raise
         except Refuse as error:

@@ -61,9 +61,9 @@ def seats(node, databases, database):
     """Serves and registers the participant with the given settings, and yields a client."""
 
     @asynccontextmanager
-    async def served(**settings):
+    async def served(operations=None, **settings):
         kind = {"sqlite": SqliteManager, "postgres": PostgresManager, "mariadb": MariaDbManager}[database.kind]
-        manager = kind(databases.words(database)[1], failing_operations())
+        manager = kind(databases.words(database)[1], failing_operations() if operations is None else operations)
         server = await start(manager, settings=ServerSettings(**settings))
         try:
             await node.register("seats", server.url, batch=True)
@@ -122,6 +122,63 @@ async def test_exceptions_are_shown_and_their_messages_only_after_opting_in(node
     assert f"operation_failed (LookupError{suffix})" in printed
     assert f"to compensate the step seats: operation_failed (ZeroDivisionError{suffix})" in printed
     assert (SECRET in str(shown)) == opted_in
+
+
+async def test_a_failing_compensation_of_a_refused_step_is_not_blamed_on_the_operation(node, seats, capsys, caplog):
+    operations, failures = Operations(), [ZeroDivisionError(), Refuse("closed")]
+
+    @operations.operation("ship", undo_refused=True)
+    def ship(branch) -> None:
+        raise LookupError
+
+    @operations.undo("ship")
+    def recall(branch, done: None) -> None:
+        if failures:
+            raise failures[0]
+
+    trouble = "compensation_failed: the step was refused (operation_failed), but was not compensated ({})"
+    async with seats(operations) as client:
+        saga = await client.submit(saga_of("ship"), wait="none", timeout_s=600)
+        print_transaction(await waits_with(node, saga.gid, trouble.format("operation_failed")))
+        assert f"{trouble.format('operation_failed')} (ZeroDivisionError)" in capsys.readouterr().out
+        del failures[0]
+        shown = await waits_with(node, saga.gid, trouble.format("closed"))
+        assert "exception" not in shown["waiting_for"][0]
+        failures.clear()
+        ended = await client.get(saga.gid, wait="ended")
+    assert (ended.reason, ended.branches[0].exception) == ("seats refused: operation_failed", "LookupError")
+    assert f"unhandled exception in the compensation of step seats of {saga.gid}" in caplog.text
+    assert f"the compensation of step 'seats' of {saga.gid} failed and will be retried" in caplog.text
+    assert "the operation or event handler" not in caplog.text
+
+
+async def test_an_adapters_failing_compensation_of_an_unusable_result_is_named(node, tmp_path):
+    repaired = asyncio.Event()
+
+    class Cards(PerBranchManager):
+        async def do(self, branch, payload):
+            return object()
+
+        async def undo(self, branch, payload, done):
+            if not repaired.is_set():
+                raise KeyError(SECRET)
+
+    async def failing():
+        waiting = (await node.show(saga.gid))["waiting_for"]
+        return next((each for each in waiting if "exception" in each), None)
+
+    server = await start(Cards(tmp_path / "cards.db"))
+    try:
+        await node.register("seats", server.url, batch=True)
+        async with Client([node.url]) as client:
+            saga = await client.submit(saga_of("charge"), wait="none", timeout_s=600)
+            waiting = await eventually(failing, "the compensation's exception", pause_s=0.02)
+            assert waiting["trouble"].startswith("compensation_failed: the step was refused (result_not_json: ")
+            assert waiting["exception"] == "KeyError"
+            repaired.set()
+            assert (await client.get(saga.gid, wait="ended")).reason.startswith("seats refused: result_not_json")
+    finally:
+        await server.stop()
 
 
 async def test_an_exception_in_an_adapters_commit_is_named_without_its_message(node, tmp_path):

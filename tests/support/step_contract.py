@@ -352,7 +352,11 @@ class StepContract:
         assert isinstance(await do(bench, gid, op="call", account="ann", how="fail"), Pending)
         for _ in range(2):
             answer = await do(bench, gid, op="call", account="ann", how="fail")
-            assert answer == pending(gid, "unknown_operation: call")
+            assert answer == pending(
+                gid,
+                "compensation_failed: the step was refused (unknown_operation: call), "
+                "but was not compensated (unknown_operation: call)",
+            )
         await bench.restart()
         assert await undo(bench, gid) == acked(gid)
         assert set() == TRACES

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from ...protocol.causes import OPERATION_FAILED, one_line
+from ...protocol.causes import is_unhandled_exception, one_line
 from ...protocol.messages import Answer, Pending, Refused, Request
 
 TRANSACTIONS_LIMIT: Final = 10_000
@@ -32,7 +32,7 @@ class ReportedExceptions:
         if type(answer) is Refused or type(answer) is Pending:
             if answer.reason is None:
                 return  # the next attempt is still running
-            if answer.reason == OPERATION_FAILED:
+            if is_unhandled_exception(answer.reason):
                 text = body.get("exception") if isinstance(body, dict) else None
                 if isinstance(text, str) and (text := one_line(text)):
                     self._remember(message, text)

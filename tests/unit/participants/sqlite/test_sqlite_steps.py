@@ -197,7 +197,8 @@ async def test_external_effects_of_a_refused_operation_are_compensated(bench):
     assert first == Pending(gid="shop-1-1", branch="b"), "a reason would be logged as a failure that will be retried"
     assert (bench.elsewhere, bench.steps()) == ({"shop-1-1/b": "called"}, {1: "refusing"})
     bench.elsewhere["line"] = "busy"
-    assert await bench.send(do(1, "call")) == Pending(gid="shop-1-1", branch="b", reason="busy")
+    reason = "compensation_failed: the step was refused (no), but was not compensated (busy)"
+    assert await bench.send(do(1, "call")) == Pending(gid="shop-1-1", branch="b", reason=reason)
     bench.elsewhere["line"] = "dead"
     with pytest.raises(Unavailable):
         await bench.send(do(1, "call"))
