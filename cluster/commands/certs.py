@@ -224,6 +224,8 @@ def _issue(
     for file, hosts in zip(files, old_hosts, strict=True):
         _warn_of_dropped_hosts(file, hosts)
     _warn_of_expiring_ca(authority, arguments.days)
+    if arguments.node or arguments.add_node:
+        _warn_of_another_cluster(folder / "node.toml", authority)
     if makes:
         nodes = [_wanted(CertificateKind.NODE, text) for text in arguments.node]
         _write_settings(folder / "node.toml", authority.cluster, nodes, has_roles=has_roles)
@@ -293,6 +295,18 @@ def _warn_of_nothing_to_renew(folder: Path, created: Sequence[Path], *, is_new_c
     elif created:
         names = ", ".join(file.name for file in created)
         complain(f"warning: these certificates are new, so nothing was renewed for them: {names}", OK)
+
+
+def _warn_of_another_cluster(file: Path, authority: Authority) -> None:
+    """Not an error, because the nodes may use another configuration file."""
+    found = re.search(rb"""(?m)^\s*cluster\s*=\s*["']([\w-]+)["']""", file.read_bytes()) if file.is_file() else None
+    if found is not None and (name := found[1].decode()) != authority.cluster:
+        complain(
+            f"warning: the nodes of cluster {name} ({file}) will reject these certificates. The certificates are for "
+            f"cluster {authority.cluster}, which is the organization in the subject of {authority.file}. If you use "
+            "your own CA, issue the certificates with your own tools (`outlast help SECURITY`)",
+            OK,
+        )
 
 
 def _warn_of_expiring_ca(authority: Authority, days: int) -> None:

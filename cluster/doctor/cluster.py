@@ -513,7 +513,10 @@ def _remedy_for_participant(name: str, url: str, trouble: str) -> str:
             "certificate from the participant's --client-ca"
         )
     if "certificate" in trouble.lower():
-        return "correct its certificate or the nodes' participants.ca, and send SIGHUP to the side that you changed"
+        return (
+            "correct the participant's certificate, or add its CA to the file in the nodes' participants.ca. Send "
+            "SIGHUP to the side that you changed. If you edit node.toml itself, restart the nodes instead"
+        )
     return f"start the participant, or set its new URL: outlast participants move {name} URL"
 
 

@@ -70,14 +70,15 @@ class ParticipantQueries:
         self._config = config
         self._ledger = ledger
         self._tls = tls
-        self._session: aiohttp.ClientSession | None = None
+        self._sessions: dict[bool, aiohttp.ClientSession] = {}
+        """By whether the session opens a new connection for every request."""
         self._gate = asyncio.Semaphore(_ASKS_AT_ONCE)
         """Time spent waiting here does not count towards a timeout, so a hanging participant cannot fail the others."""
 
     async def close(self) -> None:
         """Close all connections."""
-        if self._session is not None:
-            await self._session.close()
+        for session in list(self._sessions.values()):
+            await session.close()
 
     # -------------------------------------------------------------------------------------------- about transactions
 
@@ -130,16 +131,24 @@ class ParticipantQueries:
 
     # -------------------------------------------------------------------------------------------- over HTTP
 
-    async def get(self, participant: Participant, path: str, *, within_s: float | None = None) -> dict[str, Any]:
+    async def get(
+        self, participant: Participant, path: str, *, within_s: float | None = None, new_connection: bool = False
+    ) -> dict[str, Any]:
         """GET `path` from the participant. within_s: a shorter timeout than usual. Raises `NoAnswer`."""
-        return await self._call(participant, path, None, within_s)
+        return await self._call(participant, path, None, within_s, new_connection=new_connection)
 
     async def tell(self, participant: Participant, path: str, told: dict[str, Any]) -> dict[str, Any]:
         """POST the message `told` to the participant, and return the response. Raises `NoAnswer`."""
         return await self._call(participant, path, told)
 
     async def _call(
-        self, participant: Participant, path: str, told: dict[str, Any] | None, within_s: float | None = None
+        self,
+        participant: Participant,
+        path: str,
+        told: dict[str, Any] | None,
+        within_s: float | None = None,
+        *,
+        new_connection: bool = False,
     ) -> dict[str, Any]:
         within_s = within_s or self._config.timing.participant_timeout_s
         url = participant.url.rstrip("/") + path
@@ -151,10 +160,11 @@ class ParticipantQueries:
             parts = urlsplit(url)
             if token is not None and parts.scheme != "https" and not is_loopback(parts.hostname or ""):
                 raise NoAnswer("a token can be sent to a non-loopback address only over TLS; register an https URL")
+            session = self._session(force_close=new_connection)
             async with (
                 self._gate,
                 asyncio.timeout(within_s),
-                self._connected().request(method, url, json=told, headers=headers, allow_redirects=False) as response,
+                session.request(method, url, json=told, headers=headers, allow_redirects=False) as response,
             ):
                 raw = await response.content.read(_ANSWER_BYTES_MAX)
                 while not response.content.at_eof() and len(raw) < _ANSWER_BYTES_MAX:
@@ -167,14 +177,14 @@ class ParticipantQueries:
             raise NoResponse(f"no answer: {why_unanswered(error)}") from error
         return _object(raw, what)
 
-    def _connected(self) -> aiohttp.ClientSession:
-        if self._session is None:
-            self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=_ASKS_AT_ONCE, ssl=self._tls or True),
+    def _session(self, *, force_close: bool) -> aiohttp.ClientSession:
+        if force_close not in self._sessions:
+            self._sessions[force_close] = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(limit=_ASKS_AT_ONCE, ssl=self._tls or True, force_close=force_close),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 timeout=aiohttp.ClientTimeout(total=None, sock_connect=self._config.timing.connect_timeout_s),
             )
-        return self._session
+        return self._sessions[force_close]
 
 
 def _cause(raw: bytes) -> str | None:

@@ -228,8 +228,8 @@ class SocketTransport:
                     if refusals == _REFUSALS:
                         _log.warning(
                             "%s: %s refuses connections from this node: it may belong to another cluster, have another "
-                            "secret, list other nodes, or reject this node's certificate; its log shows why. If there "
-                            "is a proxy in front of it, the node may just be down",
+                            "secret or generation, list other nodes, or reject this node's certificate; its log shows "
+                            "why. If there is a proxy in front of it, the node may just be down",
                             self.node,
                             peer,
                         )

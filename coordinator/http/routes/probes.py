@@ -55,8 +55,10 @@ class Probes(RouteGroup):
 
     async def _probe(self, participant: Participant) -> str | None:
         """Why the participant cannot be reached, or None if it can."""
+        # An open connection keeps working after the participant has switched to a certificate that this node rejects.
+        has_tls = participant.url.startswith("https://")
         try:
-            await self._inquiry.questions.get(participant, "/healthz", within_s=_WITHIN_S)
+            await self._inquiry.questions.get(participant, "/healthz", within_s=_WITHIN_S, new_connection=has_tls)
         except NoAnswer as error:
             if error.status in _NOT_REACHED:
                 return str(error)

@@ -216,6 +216,15 @@ def test_a_certificate_can_be_renewed_while_ca_pem_also_holds_another_ca(capsys,
     assert f"replaced {new / 'n1.pem'}" in run(capsys, new, "--node", "n1=host1", "--renew")
 
 
+@pytest.mark.parametrize(("cluster", "warns"), [("shop", False), ("library", True)])
+def test_renewal_warns_if_the_ca_names_another_cluster_than_the_configuration(capsys, tmp_path, cluster, warns):
+    run(capsys, tmp_path, "--cluster", "shop", "--node", "n1=host1")
+    settings = tmp_path / "node.toml"
+    settings.write_text(settings.read_text().replace('"shop"', f'"{cluster}"'))
+    assert main(["certs", str(tmp_path), "--node", "n1=host1", "--renew"]) == 0
+    assert (f"the nodes of cluster {cluster}" in capsys.readouterr().err) is warns
+
+
 @pytest.mark.parametrize(("host", "warns"), [("HOST1", True), ("host2,host1", False)])
 def test_the_command_warns_of_nodes_with_the_same_address(capsys, tmp_path, host, warns):
     assert main(["certs", str(tmp_path), "--cluster", "shop", "--node", "n1=host1", "--node", f"n2={host}"]) == 0
@@ -478,7 +487,9 @@ def test_a_certificate_for_another_node_is_rejected(pki: Pki, good: NodeConfig) 
     assert "URI:urn:outlast:test:node:n1" in said
     said = refusal(with_files(good, certificate=client.certificate, key=client.key))
     assert "names no node of this cluster" in said
-    assert "is not for node n1 of cluster shop" in refusal(replace(good, cluster="shop"))
+    said = refusal(replace(good, cluster="shop"))
+    assert "is not for node n1 of cluster shop" in said
+    assert said.endswith("contain URI:urn:outlast:test:node:n1 instead of URI:urn:outlast:shop:node:n1")
 
 
 def test_a_certificate_for_another_address_is_rejected(pki: Pki, good: NodeConfig) -> None:

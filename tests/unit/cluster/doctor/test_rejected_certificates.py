@@ -59,6 +59,23 @@ async def test_a_certificate_from_another_ca_is_reported_despite_a_valid_token(p
     assert "unable to get local issuer certificate" in caplog.text
 
 
+async def test_a_participants_new_ca_is_reported_while_old_connections_still_work(pki, tmp_path, monkeypatch):
+    monkeypatch.setattr("outlast.coordinator.http.routes.probes.KEPT_S", 0)
+    pair, renewed = pki.participant("stock"), Pki(tmp_path / "new").participant("stock")
+    async with (
+        serving(certificate=pair.certificate, key=pair.key, caller_token=TOKEN) as stock,
+        node_with(pki, None, TOKEN) as node,
+    ):
+        await node.register("stock", stock.url)
+        assert await findings(node) == []
+        pair.certificate.write_bytes(renewed.certificate.read_bytes())
+        pair.key.write_bytes(renewed.key.read_bytes())
+        stock.participant.reload()
+        (found,) = await findings(node)
+    assert "its certificate was rejected" in found.what
+    assert "participants.ca" in found.todo
+
+
 async def test_an_expired_certificate_is_logged(pki, stock, caplog):
     tls = pki.dialer(pki.node("n1", now=long_ago(), days=10))
     connections = Connections(timeout_s=20, connect_timeout_s=20, headers={}, tls=tls)
