@@ -141,7 +141,9 @@ async def look(caller: Caller) -> ClusterFacts:
         unfinished: list[dict[str, Any]] = []
         for state in _UNFINISHED:
             rows, more = await _pages(caller, facts, f"state={state}")
-            unfinished += rows
+            # A transaction that has advanced since an earlier list was read appears in this list too.
+            advanced = {txn["gid"] for txn in rows}
+            unfinished = [*(txn for txn in unfinished if txn["gid"] not in advanced), *rows]
             facts.unfinished = unfinished  # it stays None if not even the first list can be read
             facts.more |= more
         facts.heuristics, _ = await _pages(caller, facts, "heuristic=true")
