@@ -82,11 +82,11 @@ from .calls.started import Started as Started  # noqa: PLC0414  # likewise
 from .calls.thread_pool import ThreadPool
 from .calls.wrappers import name_of, warn_if_decorated_later
 from .events.event import EventKey as EventKey  # noqa: PLC0414  # likewise
-from .failed_operations import is_compensating, remember, summarize
+from .failed_operations import remember
 from .manager import BranchId
 from .registered import After as After  # noqa: PLC0414  # likewise
 from .registered import RegisteredFunction
-from .tracebacks import needs_traceback
+from .tracebacks import log_exception
 from .typed import (
     B,
     F,
@@ -535,17 +535,11 @@ def refusal_of(error: BaseException, about: BranchId | str) -> Refuse:
     """
     if isinstance(error, Refuse):
         return error
-    with_traceback = True
     if isinstance(about, BranchId):
         remember(about, error)
-        with_traceback = needs_traceback(about, error)
-        work = "the compensation of step" if is_compensating(about) else "branch"
-        about = f"{work} {about.branch} of {about.gid}"
-    if with_traceback:
-        _log.error("unhandled exception in %s", about, exc_info=error)
+        log_exception(_log, "unhandled exception in %s", about, error)
     else:
-        summary = summarize(error).text(with_message=True)
-        _log.error("unhandled exception in %s, with the same traceback as before: %s", about, summary)
+        _log.error("unhandled exception in %s", about, exc_info=error)
     refusal = Refuse(OPERATION_FAILED)
     refusal.__cause__ = error
     return refusal

@@ -4,12 +4,13 @@ A backlog of events for a broken handler is retried for as long as the handler s
 an ORM has more than a hundred lines.
 """
 
+import logging
 import threading
 import time
 import traceback
 from typing import Final
 
-from .failed_operations import REMEMBERED_LIMIT, summarize
+from .failed_operations import REMEMBERED_LIMIT, is_compensating, summarize
 from .manager import BranchId
 
 REPEAT_S: Final = 600.0
@@ -18,6 +19,16 @@ REPEAT_S: Final = 600.0
 _logged_s: Final[dict[tuple[BranchId, int], float]] = {}
 """When each traceback was last logged, by branch and fingerprint, oldest first."""
 _lock: Final = threading.Lock()
+
+
+def log_exception(log: logging.Logger, template: str, key: BranchId, error: BaseException) -> None:
+    """Logs `error` with its traceback, unless that would be a repetition. `%s` in `template` names the work."""
+    work = "the compensation of step" if is_compensating(key) else "branch"
+    text = template % f"{work} {key.branch} of {key.gid}"
+    if needs_traceback(key, error):
+        log.error("%s", text, exc_info=error)
+    else:
+        log.error("%s, with the same traceback as before: %s", text, summarize(error).text(with_message=True))
 
 
 def needs_traceback(key: BranchId, error: BaseException) -> bool:

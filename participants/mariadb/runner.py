@@ -25,6 +25,7 @@ from ..prepared.connection_queue import Busy, Rank
 from ..prepared.lock_watch import AtWork, LockWatch, Wait
 from ..prepared.outbox import publications
 from ..prepared.settings import time_to_work_s
+from ..tracebacks import log_exception
 from .branch import MariaDbBranch
 from .checks import Fitness
 from .connections import Connections
@@ -223,9 +224,7 @@ class Runner:
             raise Refuse("too_slow", retryable=True) from error
         except (Exception, SystemExit) as error:  # an operation may only fail its own branch
             if branch.failure is None and is_loss(error):  # a connection that the operation opened itself
-                _log.error(
-                    "branch %s of %s failed with an error that can be retried", key.branch, key.gid, exc_info=error
-                )
+                log_exception(_log, "%s failed with an error that can be retried", key, error)
             # The statement's original error is more informative than the exception that the operation turned it into.
             raise operation_failed(branch.failure or error, key) from error
         finally:

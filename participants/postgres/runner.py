@@ -30,6 +30,7 @@ from ..prepared.lock_watch import LockWatch
 from ..prepared.outbox import publication
 from ..prepared.settings import PreparedSettings, time_to_work_s
 from ..rules.branch import FORGOTTEN_REASON
+from ..tracebacks import log_exception
 from .branch import PostgresBranch
 from .connections import Connections, expect_open
 from .errors import (
@@ -185,7 +186,7 @@ class Runner:
                 await self._require_own(connection, session, about)
                 raise refusal_of(error, key) from error
             if not connection.is_closed():  # the operation has lost another connection, or has misused this one
-                _log.error("%s failed with an error that can be retried", about, exc_info=error)
+                log_exception(_log, "%s failed with an error that can be retried", key, error)
             else:
                 _log.warning("%s lost its database connection: %s", about, said(error.__cause__ or error))
             connection.terminate()

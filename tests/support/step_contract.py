@@ -395,6 +395,13 @@ class StepContract:
 class ServedStepContract(StepContract):
     """What one on a server must do, too: it may have several participants."""
 
+    async def test_a_repeated_connection_error_is_logged_with_one_traceback(self, bench, caplog):
+        gid = bench.gid()
+        for _ in range(3):
+            assert await do(bench, gid, op="call", account="ann", how="miss") == pending(gid, bench.missed_step)
+        assert caplog.text.count("Traceback (most recent call last)") == 1
+        TRACES.clear()
+
     async def test_two_participants_of_one_database_do_and_undo_it_once(self, bench):
         async with another(bench) as other:
             for number in range(1, 21):
