@@ -10,6 +10,8 @@ from math import isfinite
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from outlast.coordinator.protocol.causes import is_compensation_failure
+
 from .http_client import ApiResponse, Unreachable
 
 _LONE: Final = re.compile("[\ud800-\udfff]")
@@ -241,7 +243,7 @@ def awaited(each: dict[str, Any]) -> str:
                 "ack": f"{each['participant']} to apply the decision to the branch {each['branch']}",
                 "step": f"{each['participant']} to run the step {each['branch']}",
                 "undo": f"{each['participant']} to compensate the step {each['branch']}",
-            }.get(what, f"{what} {of}")
+            }.get("undo" if is_compensation_failure(each["trouble"]) else what, f"{what} {of}")
             down = f"; the participant has not responded since {each['down_since']}" if each["down_since"] else ""
             trouble = f": {with_exception(each['trouble'], each)}" if each["trouble"] else ""
             stuck = f" (stuck{_attempts(each)})" if each.get("stuck") else ""

@@ -7,7 +7,7 @@ been deleted. A saga may be open for days, so its age alone is not a problem.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from outlast.coordinator.protocol.causes import is_unhandled_exception
+from outlast.coordinator.protocol.causes import is_compensation_failure, is_unhandled_exception
 from outlast.participants.events.event import DELIVERED
 
 from ..response_checks import awaited, with_exception
@@ -47,14 +47,16 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
     is_unsendable = (each["trouble"] or "").startswith("no_result:")
     # A participant that keeps running may finish the work itself, and one that did not answer may have done so already.
     stop_and_check = f"stop {participant}, and check its data to see"
-    if each["for"] in ("undo", "operator"):
+    is_refused = is_compensation_failure(each["trouble"])
+    if each["for"] in ("undo", "operator") or (is_refused and "closing" in txn):
         what = "compensate"
         by_hand = (
-            f"{stop_and_check} whether the step took effect and has not been compensated. Only in that case, "
-            f"compensate it manually. In either case, then run: {resolve} --abort --note '...'"
+            f"{stop_and_check} whether the step took effect and has not been compensated. Check the services that the "
+            "step calls too, because such a call can take effect even if the step was refused. Reverse any effects "
+            f"that remain, and then run: {resolve} --abort --note '...'"
         )
     elif txn["decision"] is None and "closing" not in txn:
-        what, by_hand = "run", f"cancel the saga: outlast tx abort {gid}"
+        what, by_hand = "compensate" if is_refused else "run", f"cancel the saga: outlast tx abort {gid}"
     elif txn["decision"] is None:
         what = "report whether it has run"
         by_hand = (

@@ -17,7 +17,7 @@ from ..protocol.causes import is_unhandled_exception
 from ..protocol.effects import Send
 from ..protocol.messages import Done, Prepared, ReadOnly, Refused, Request, Started, Undo
 from ..protocol.registry import PROTOCOLS, SAGA
-from ..protocol.transaction import LAST_MS, Branch, Decision, StepKind, Tally, Transaction, VoteKind
+from ..protocol.transaction import LAST_MS, Branch, Decision, Heuristic, StepKind, Tally, Transaction, VoteKind
 from ..reading.names import batch_operation
 from ..reading.references import Misread
 
@@ -89,7 +89,9 @@ def transaction(
             if row["branch"] in exceptions:
                 row["exception"] = exceptions[row["branch"]]
     if (heuristic := txn.heuristic) is not None:
-        rendered["heuristic"] = heuristic
+        # A resolved pivot cannot be contrary to a decision that is about to follow from it.
+        is_premature = heuristic is Heuristic.MIXED and txn.decision is None
+        rendered["heuristic"] = Heuristic.RESOLVED if is_premature else heuristic
         rendered["acknowledged_at"] = date(txn.acknowledged_at)
     return rendered
 

@@ -33,6 +33,7 @@ A branch that an operator has resolved by hand counts as finished, whatever its 
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
+from .causes import COMPENSATION_FAILED
 from .effects import Effect, Send, SetDeadline, TellClient
 from .entries import (
     Acknowledged,
@@ -133,6 +134,8 @@ class Saga:
             retryable = False  # the submitter's automatic retry would undo the cancellation
         if txn.retry_errors and _DEFECT in reason:
             retryable = False  # the step was already retried many times, and a new saga would only repeat that
+        if reason.startswith(_TIMEOUT) and f"({COMPENSATION_FAILED}: " in reason:
+            retryable = False  # the step has refused for good, and only its compensation has held up that answer
         refused = {refusal.branch for refusal in refusals}
         if pivot is not None and pivot.name in running and pivot.name not in refused:
             return Closing(gid=txn.gid, reason=reason)

@@ -113,7 +113,7 @@ def _if_not_done_yet(txn: dict[str, Any], branch: str, outcome: str) -> str:
         return "Outlast will not run the step, so if it is not done yet, perform it manually"
     return (
         "Outlast will not run the compensation, so if the step took effect and you have not compensated it yet, do "
-        "that manually"
+        "that manually. Include its calls to other services, which can take effect even if the step was refused"
     )
 
 

@@ -11,7 +11,7 @@ from ...errors import BadRequest, Conflict, NoLeader, NotFound, NotLeader, Outco
 from ...leader.requests import ANSWERS_WITHIN_S, HELD_AT_MOST_S
 from ...leader.waiting import Awaited, Waiting
 from ...ledger.generated_keys import given
-from ...protocol.causes import OPERATION_FAILED
+from ...protocol.causes import OPERATION_FAILED, is_compensation_failure
 from ...protocol.entries import Decided
 from ...protocol.registry import PROTOCOLS, owed_branches
 from ...protocol.transaction import NOTHING_HEARD, Decision, Transaction
@@ -318,9 +318,9 @@ class Transactions(RouteGroup):
         """A cheap pre-check of whether this transaction can match the filter `sagas`; see `Page`."""
         if sagas == parsing.STARTED:
             return bool(self._driver.tally(txn.gid).steps)
-        if txn.decision is None and txn.closing is None:  # an undecided saga is only stuck if it retries errors
-            tally = self._driver.tally(txn.gid)
-            return txn.retry_errors and bool(self._driver.delivery.channels.silences(txn, tally))
+        if txn.decision is None and txn.closing is None:  # see `QueuedMessage.is_stuck`
+            troubles = self._driver.delivery.channels.silences(txn, self._driver.tally(txn.gid))
+            return any(txn.retry_errors or is_compensation_failure(trouble) for trouble in troubles.values())
         return True
 
     def _by_key(self, key: str, page: parsing.Page) -> HttpResponse:

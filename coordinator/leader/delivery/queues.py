@@ -19,7 +19,7 @@ from msgspec import Struct
 from outlast.cluster.replication.clock import Clock
 
 from ...ledger.verdicts import Participant
-from ...protocol.causes import Cause, cause_of
+from ...protocol.causes import Cause, cause_of, is_compensation_failure
 from ...protocol.messages import (
     Acked,
     Answer,
@@ -124,13 +124,15 @@ class QueuedMessage(Struct, eq=False, kw_only=True):
     def is_stuck(self, now_s: float, after_s: float, *, is_down: bool) -> bool:
         """Whether the step has been failing for `after_s` and needs an operator.
 
-        That applies to messages that are never given up, and to steps that are retried until a bug is fixed.
+        That applies to messages that are never given up, to steps that are retried until a bug is fixed, and to
+        refused steps whose compensation is failing.
 
         is_down: the participant does not answer. Only one message is attempted then, and all others fail with it.
         """
         message = self.message
         is_given_up = type(message) is Do and message.kind != StepKind.RETRY and not message.retry_errors
-        return (is_down or self.trouble is not None) and now_s - self.since_s >= after_s and not is_given_up
+        needs_operator = not is_given_up or is_compensation_failure(self.trouble)
+        return (is_down or self.trouble is not None) and now_s - self.since_s >= after_s and needs_operator
 
 
 @dataclass(slots=True, eq=False)

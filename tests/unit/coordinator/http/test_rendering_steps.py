@@ -127,3 +127,11 @@ def test_a_wait_shows_its_end_in_wall_clock_time():
     assert shown(txn)["branches"][4]["participant"] == ""
     an_hour_ahead = LogTime.of([3000, 0, [[0, 0], [0, 3_600_000]]])
     assert shown(an_hour_ahead.shown(txn))["branches"][4]["waits_until"] == "1970-01-01T01:00:08.000Z"
+
+
+@pytest.mark.parametrize("outcome", Decision)
+def test_a_resolved_pivot_is_not_shown_as_contrary_to_the_decision_that_it_is_about_to_cause(outcome):
+    closing = Closing(gid=GID, reason="cancelled")
+    resolved = ResolvedByHand(gid=GID, branch="p", outcome=outcome, note=None)
+    value = shown(after(done("a"), done("b", "c"), closing, resolved))
+    assert (value["decision"], value["heuristic"]) == (None, "resolved")

@@ -1,5 +1,6 @@
 """Sagas that retry a step until its bug is fixed (`Saga(retry_errors=True)`), on a real node and a real database."""
 
+import time
 from collections import Counter
 from contextlib import closing
 from dataclasses import replace
@@ -8,6 +9,8 @@ import apsw
 import pytest
 
 from outlast import Client, Operations, Refuse, Saga
+from outlast.cluster.doctor.sagas import judge as judge_saga
+from outlast.cluster.response_checks import awaited
 from outlast.coordinator.config import Limits
 from outlast.participants.rules import step as step_rules
 from outlast.participants.server import start
@@ -89,6 +92,38 @@ async def test_the_test_catches_a_participant_that_records_an_exception_as_a_ref
     monkeypatch.setattr(step_rules, "_may_pass", lambda message, refusal: refusal.retryable or message.kind == "retry")
     with pytest.raises(AssertionError, match="nothing is undone"):
         await check_repair(till)
+
+
+async def test_the_failing_compensation_of_a_refused_step_is_stuck_before_the_deadline(till):
+    @till.operations.operation("ship", undo_refused=True)
+    def ship(branch) -> None:
+        raise Refuse("bad_address")
+
+    @till.operations.undo("ship")
+    def recall(branch, done: None) -> None:
+        raise Refuse("courier_down")
+
+    async def stuck():
+        return (await till.node.call("GET", "/v1/transactions?state=stuck")).json["transactions"]
+
+    await till.restart()
+    plan = Saga()
+    plan.pivot("till", {"op": "ship"})
+    async with Client([till.node.url]) as client:
+        gid = (await client.submit(plan, wait="none", timeout_s=3600)).gid
+        (txn,) = await eventually(stuck)
+        (finding,) = judge_saga(txn, time.time(), limit_s=60)
+        assert "keeps failing to compensate the step till: compensation_failed" in finding.what
+        assert "till to compensate the step till" in awaited(txn["waiting_for"][0])
+
+        await till.node.call("POST", f"/v1/transactions/{gid}/abort", {"wait": "none"})
+
+        async def advice():
+            return [each.todo for txn in await stuck() if "closing" in txn for each in judge_saga(txn, 0, limit_s=60)]
+
+        (todo,) = await eventually(advice)
+    assert "Check the services that the step calls too" in todo
+    assert "--commit" not in todo
 
 
 async def test_explicit_refusals_and_sagas_without_retry_errors_are_compensated_at_once(till):

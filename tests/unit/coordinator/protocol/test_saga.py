@@ -334,7 +334,8 @@ def test_the_deadline_aborts_the_saga_and_the_reason_names_the_unfinished_steps(
 
 
 @pytest.mark.parametrize(("retry_errors", "trouble", "retryable"), [
-    (True, "operation_failed", False), (True, "locked: tea", True), (False, "operation_failed", True)
+    (True, "operation_failed", False), (True, "locked: tea", True), (False, "operation_failed", True),
+    (False, "compensation_failed: the step was refused (no), but was not compensated (busy)", False),
 ])  # fmt: skip
 def test_a_timeout_after_repeated_exceptions_is_not_retryable(retry_errors, trouble, retryable):
     silent = replace(NOTHING_HEARD, silences={"a": trouble})
