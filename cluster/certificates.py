@@ -181,6 +181,12 @@ class Authority:
     @staticmethod
     def open(folder: Path, *, now: datetime | None = None) -> "Authority":
         """Open an existing CA. Raises `CertificateTrouble`, for example if the CA has expired."""
+        if (folder / "ca.pem").exists() and not (folder / "ca.key").exists():
+            raise CertificateTrouble(
+                f"cannot issue certificates, because the CA's key {folder / 'ca.key'} is missing. Use the directory "
+                "in which `outlast certs` created the CA. If you use your own CA, issue the certificates with your "
+                'own tools (see "Use your own CA" in `outlast help SECURITY`)'
+            )
         try:
             certificate, *_ = read_certificates(folder / "ca.pem", "the CA")
             check_dates(certificate, folder / "ca.pem", "the CA", now or datetime.now(UTC))

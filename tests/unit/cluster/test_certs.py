@@ -163,6 +163,16 @@ def run(capsys: pytest.CaptureFixture[str], *words: object, status: int = 0) -> 
     return captured.out if status == 0 else captured.err
 
 
+def test_the_command_explains_what_to_do_without_the_key_of_the_ca(capsys, tmp_path):
+    run(capsys, tmp_path, "--cluster", "shop", "--node", "n1=host1")
+    (tmp_path / "ca.key").unlink()
+    before = {path: path.read_bytes() for path in tmp_path.iterdir()}
+    said = run(capsys, tmp_path, "--participant", "stock=host2", status=1)
+    assert "ca.key is missing" in said
+    assert "Use your own CA" in said
+    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
+
+
 def test_the_command_creates_certificates_and_explains_where_to_copy_them(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
