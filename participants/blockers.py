@@ -6,11 +6,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
+from outlast.coordinator.protocol.causes import LOCKED
+
 from .manager import Blocker, BranchId, Holder
 from .operations import Refuse
-
-LOCKED: Final = "locked"
-"""The prefix of the reason of every refusal caused by a lock. Programs match on it."""
 
 _NAMED: Final = re.compile(r"held by transaction (\S+) \(branch ")
 

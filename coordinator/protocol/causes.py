@@ -10,6 +10,9 @@ from typing import Final
 OPERATION_FAILED: Final = "operation_failed"
 """The reason of a refusal or a retry after an unhandled exception in an operation. Programs compare it."""
 
+LOCKED: Final = "locked"
+"""The prefix of the reason of every refusal caused by a lock. Programs match on it."""
+
 COMPENSATION_FAILED: Final = "compensation_failed"
 """Begins the reason for retrying a step that has refused, but cannot report that until it has been compensated."""
 

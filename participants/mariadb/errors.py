@@ -5,9 +5,9 @@ from typing import Any, Final
 
 import asyncmy.errors
 
-from outlast.coordinator.protocol.causes import Cause
+from outlast.coordinator.protocol.causes import LOCKED, Cause
 
-from ..blockers import LOCKED, NoLock
+from ..blockers import NoLock
 from ..lost_tables import names_own_table, table_missing
 from ..manager import Unavailable, unreachable
 from ..operations import Refuse

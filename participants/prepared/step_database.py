@@ -14,10 +14,10 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import asdict
 
+from outlast.coordinator.protocol.causes import LOCKED
 from outlast.coordinator.protocol.messages import Gid
 from outlast.coordinator.reading.json_text import in_ascii
 
-from ..blockers import LOCKED
 from ..manager import BranchId, KnownStep
 from ..operations import Refuse
 from ..records.step_tables import ScanPosition

@@ -55,7 +55,7 @@ from enum import Enum, auto
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from outlast.coordinator.protocol.causes import compensation_failed
+from outlast.coordinator.protocol.causes import LOCKED, OPERATION_FAILED, compensation_failed
 from outlast.coordinator.protocol.messages import (
     Acked,
     Answer,
@@ -81,12 +81,6 @@ UNDONE_REASON: Final = "undone"
 
 HALTED_REASON: Final = "halted"
 """The reason for refusing a pivot that was not done when the coordinator's `Halt` arrived."""
-
-_DEFECT: Final = "operation_failed"
-"""The reason for refusing a step whose operation raised an exception other than `Refuse`."""
-
-_LOCKED: Final = "locked"
-"""Begins the reason for a lock conflict."""
 
 
 class StepState(Enum):
@@ -280,7 +274,7 @@ def finish(
 
 def _may_pass(message: Do, refusal: Refused) -> bool:
     """Whether the refusal is transient: the step will be retried, so nothing is recorded."""
-    is_defect = refusal.reason == _DEFECT
+    is_defect = refusal.reason == OPERATION_FAILED
     return refusal.retryable or message.kind == "retry" or (message.retry_errors and is_defect)
 
 
@@ -297,7 +291,7 @@ def not_undone(record: StepRecord, message: StepRequest, reason: str) -> Pending
     """Returns the answer to `message` after the step's compensation has failed with `reason`."""
     # Unless the coordinator asked for the compensation, it would take the failure for that of the operation.
     # A lock conflict is routine, and keeps its usual form.
-    if not isinstance(message, Undo) and reason.partition(":")[0] != _LOCKED:
+    if not isinstance(message, Undo) and reason.partition(":")[0] != LOCKED:
         reason = compensation_failed(record.reason or HALTED_REASON, reason)
     return Pending(gid=message.gid, branch=message.branch, reason=reason)
 

@@ -37,6 +37,7 @@ from itertools import chain
 from math import inf
 from typing import Final, NamedTuple
 
+from outlast.coordinator.protocol.causes import LOCKED
 from outlast.coordinator.protocol.messages import (
     Abort,
     Acked,
@@ -56,7 +57,6 @@ from outlast.coordinator.protocol.messages import (
 )
 from outlast.coordinator.protocol.record import replace
 
-from ..blockers import LOCKED
 from ..failed_operations import summarize
 from ..manager import BranchId, CallsOff, Envelope, LimitsWork, ResourceManager, Unavailable
 from ..rules.branch import ABORTED_REASON

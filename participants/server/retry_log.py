@@ -5,10 +5,8 @@ from collections.abc import Mapping
 from math import inf
 from typing import Final
 
-from outlast.coordinator.protocol.causes import OPERATION_FAILED, is_compensation_failure
+from outlast.coordinator.protocol.causes import LOCKED, OPERATION_FAILED, is_compensation_failure
 from outlast.coordinator.protocol.messages import Abort, Commit, Do, Pending, Request, Undo
-
-from ..blockers import LOCKED
 
 _log = logging.getLogger(__name__)
 

@@ -19,7 +19,8 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import wraps
 from typing import Any, Final
 
-from ..blockers import LOCKED
+from outlast.coordinator.protocol.causes import LOCKED
+
 from ..operations import Operations, Refuse
 from .on_server import Books, hold_back, order_of, write
 from .storage import refuse_unless_positive

@@ -8,9 +8,9 @@ lock.
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
+from outlast.coordinator.protocol.causes import LOCKED
 from outlast.coordinator.protocol.messages import Gid
 
-from ..blockers import LOCKED
 from ..operations import Operations, Refuse
 from ..prepared.manager import PreparedManager
 from .storage import refuse_unless_an_id, refuse_unless_positive, taken, who_has_order

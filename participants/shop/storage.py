@@ -5,7 +5,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from ..blockers import LOCKED
+from outlast.coordinator.protocol.causes import LOCKED
+
 from ..operations import Refuse
 from ..records.vfs import connect
 from ..sqlite.manager import SqliteBranch

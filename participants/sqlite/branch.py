@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
 import apsw
 
-from ..blockers import LOCKED
+from outlast.coordinator.protocol.causes import LOCKED
+
 from ..calls.rollbacks import RollbackGuard
 from ..calls.running import used_too_late
 from ..calls.sql_text import require_sql_text

@@ -122,9 +122,9 @@ def test_the_codes_of_a_participant_s_server():
 
 
 def test_the_reasons_of_refusals():
-    # The reasons that a node recognizes are constants of the wire format, which participants import.
-    wire = ast.parse((ROOT / "coordinator/wire.py").read_text())
-    constants = [node for node in wire.body if isinstance(node, ast.AnnAssign)]
+    # Participants import some reasons as constants from the modules that they share with the nodes.
+    shared = [ast.parse((ROOT / "coordinator" / name).read_text()) for name in ("wire.py", "protocol/causes.py")]
+    constants = [node for module in shared for node in module.body if isinstance(node, ast.AnnAssign)]
     assert documented("Refusal reasons") == refusals(trees("participants", without="shop") + constants)
 
 

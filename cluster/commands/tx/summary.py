@@ -8,7 +8,8 @@ from collections import Counter, defaultdict
 from datetime import datetime
 from typing import Any, Final
 
-from outlast.participants.blockers import LOCKED, holder_named
+from outlast.coordinator.protocol.causes import LOCKED
+from outlast.participants.blockers import holder_named
 from outlast.participants.events.event import DELIVERED
 
 from ...doctor.findings import lasting
