@@ -28,6 +28,7 @@ _NEVER_CHANGED: Final = frozenset({str, bytes, bool, type(None)})
 _REAL_HOLDS_UP_TO: Final = 10**6
 """PostgreSQL keeps six digits when it converts a `real` to `numeric`."""
 _INTEGERS: Final = ("int2", "int4", "int8")
+_NUMERICS: Final = ("numeric", "numeric[]")
 _QUERY_SHOWN: Final = 200
 _PLAIN_WRITE: Final = re.compile(r"\s*(?:insert|update|delete)\b", re.IGNORECASE)
 
@@ -93,6 +94,33 @@ class ParameterChecks:
         for kind, numbers in changed.items():
             _report(query, kind, numbers, values, strict=strict)
         return current != expected
+
+    async def as_psycopg_sends(self, connection: Any, query: str, rows: Sequence[Any]) -> Sequence[Any]:
+        """Returns `rows` converted by `with_decimals`. Raises `ValueError` if asyncpg would truncate a fraction."""
+
+        async def converted() -> Sequence[Any]:
+            types = parameter_types(await connection._prepare(query, use_cache=True))  # noqa: SLF001
+            return [with_decimals(row, types) for row in rows]
+
+        to_send = await converted()
+        is_outdated = await self.check(connection, query, to_send, strict=True)
+        return await converted() if is_outdated else to_send
+
+
+def with_decimals(row: Any, types: Mapping[int, str]) -> Any:
+    """Replaces each float in a `numeric` parameter with the number that Python prints for it.
+
+    asyncpg would send the float's exact binary value. That is 2.67499... for 2.675, which a column rounds to 2.67.
+    """
+    if not isinstance(row, list | tuple):
+        return row
+    return [_decimal(value) if types.get(number) in _NUMERICS else value for number, value in enumerate(row, 1)]
+
+
+def _decimal(value: Any) -> Any:
+    if isinstance(value, list | tuple):
+        return [_decimal(item) for item in value]
+    return Decimal(repr(float(value))) if isinstance(value, float) else value
 
 
 def parameter_types(prepared: Any) -> dict[int, str]:

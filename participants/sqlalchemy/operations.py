@@ -5,6 +5,7 @@ rollbacks into savepoint operations (see `session_block`). Branches share engine
 queries the server. Each MariaDB database needs its own, because an engine remembers the database's name.
 """
 
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
@@ -21,7 +22,7 @@ from ..calls.caught_errors import WatchedStatement
 from ..calls.rollbacks import RollbackGuard
 from ..calls.write_recognition import Effect, effect_of, effect_with_result
 from ..operations import Refuse
-from ..postgres.parameters import parameter_types
+from ..postgres.parameters import parameter_types, with_decimals
 from .branch_session import BranchSession
 from .factories import make_async_session, needs_final_commit
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
@@ -30,6 +31,8 @@ from .session_block import NESTED, Savepoints, SessionBlock
 
 _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
 """From the weakest to the strongest."""
+
+_INSERT: Final = re.compile(r"\s*INSERT\b", re.IGNORECASE)
 
 _Decoder: TypeAlias = ColumnDecoder | CodecDecoder
 
@@ -42,10 +45,12 @@ async def _lend() -> Any:
 
 
 @cache
-def _engine(url: str, _database: Hashable) -> AsyncEngine:
+def _engine(url: str, _database: Hashable, *, counts_rows: bool) -> AsyncEngine:
     engine = create_async_engine(url, async_creator=_lend, poolclass=NullPool, pool_reset_on_return=None)
     # The drivers have server-side cursors only in transactions that they have begun themselves.
     engine.dialect.supports_server_side_cursors = False
+    # With this flag, a flush raises `StaleDataError` if one of several rows that it updates has disappeared.
+    engine.dialect.supports_sane_multi_rowcount |= counts_rows
     # The participant has begun the transaction already, so a session can only check its isolation level.
     vars(engine.dialect).update(set_isolation_level=_require_isolation, reset_isolation_level=_ignore)
     if engine.dialect.name in DIALECTS:
@@ -67,7 +72,8 @@ def _require_isolation(adapted: Any, wanted: str) -> None:
 def connect(connection: "AsyncpgConnection | AsyncmyConnection") -> AsyncConnection:
     """SQLAlchemy's connection on top of a branch's. Start it in the same task."""
     _lent.set(connection)
-    return _engine(connection.url, connection.database).connect()
+    counts_rows = isinstance(connection, AsyncpgConnection) and connection.imitates_psycopg
+    return _engine(connection.url, connection.database, counts_rows=counts_rows).connect()
 
 
 @asynccontextmanager
@@ -110,8 +116,12 @@ class AsyncpgConnection:
     # Codecs would also change what `branch.fetch` returns, so `json_values` decodes JSON instead.
     set_type_codec = close = staticmethod(_nothing)
     terminate = failed = staticmethod(_ignore)
-    rejects_fractions = False
-    """Set for a synchronous session. Its code was probably written for psycopg, which never truncates."""
+    imitates_psycopg = False
+    """Set for a synchronous session, whose code was probably written for psycopg.
+
+    Unlike asyncpg, psycopg never truncates a fraction, stores the float 2.675 as the number 2.675, and counts the rows
+    that `executemany` changes.
+    """
 
     def __init__(
         self, branch: Any, connection: Any, savepoints: Savepoints, isolation_level: Callable[[], Awaitable[str]]
@@ -137,13 +147,17 @@ class AsyncpgConnection:
         """Starts the session's transaction. Its savepoint is already set."""
         self.block.settled = False
 
-    async def executemany(self, query: str, rows: Sequence[Sequence[Any]]) -> None:
-        """Runs one statement for each of `rows`."""
+    async def executemany(self, query: str, rows: Sequence[Sequence[Any]]) -> int | None:
+        """Runs one statement for each of `rows`. Returns the number of affected rows, if they were counted."""
         self.block.guard.enter()
-        if self.rejects_fractions:
+        if self.imitates_psycopg:
             with self._branch.watch(query, (rows,)):
-                await self._branch.parameters.check(self._branch.driver_connection(), query, rows, strict=True)
+                rows = await self._branch.parameters.as_psycopg_sends(self._branch.driver_connection(), query, rows)
+            # asyncpg reports a count only for a single statement. The ORM does not need the count of an INSERT.
+            if not _INSERT.match(query):
+                return sum([_row_count(await self._branch.execute(query, *row)) for row in rows])
         await self._branch.executemany(query, rows)
+        return None
 
     async def prepare(self, query: str, *, name: str | None = None) -> "_NestedStatement | _GuardedStatement":
         """Prepares a statement on the branch. SQLAlchemy sends every statement through this method."""
@@ -154,23 +168,34 @@ class AsyncpgConnection:
         first = await prepare()
         expected = parameter_types(first)
 
-        async def checked(prepared: _Decoder, arguments: Sequence[Any]) -> _Decoder:
+        def converted(arguments: Sequence[Any]) -> Sequence[Any]:
+            return with_decimals(arguments, expected) if self.imitates_psycopg else arguments
+
+        async def checked(prepared: _Decoder, arguments: Sequence[Any]) -> tuple[_Decoder, Sequence[Any]]:
             nonlocal expected
+            connection, to_send = self._branch.driver_connection(), converted(arguments)
             is_outdated = await self._branch.parameters.check(
-                self._branch.driver_connection(), query, [arguments], expected=expected, strict=self.rejects_fractions
+                connection, query, [to_send], expected=expected, strict=self.imitates_psycopg
             )
             if is_outdated:
                 prepared = await prepare()
                 expected = parameter_types(prepared)
-            return prepared
+                to_send = converted(arguments)
+            return prepared, to_send
 
         return _GuardedStatement(first, self.block.guard, effect_of(query), checked, partial(self._branch.watch, query))
+
+
+def _row_count(tag: str) -> int:
+    """The number at the end of a command tag such as `UPDATE 1`, or 0 for a tag such as `CALL`."""
+    count = tag.rpartition(" ")[2]
+    return int(count) if count.isdigit() else 0
 
 
 class _GuardedStatement:
     """Reports each run of a statement to the guard. SQLAlchemy caches it, so the branch only sees the first.
 
-    checked: checks the arguments, and returns the statement that is to run with them.
+    checked: checks the arguments, and returns the statement to run and the arguments to send.
     watch: returns a context manager for a run with the given arguments.
     """
 
@@ -179,7 +204,7 @@ class _GuardedStatement:
         prepared: _Decoder,
         guard: RollbackGuard,
         effect: Effect,
-        checked: Callable[[_Decoder, Sequence[Any]], Awaitable[_Decoder]],
+        checked: Callable[[_Decoder, Sequence[Any]], Awaitable[tuple[_Decoder, Sequence[Any]]]],
         watch: Callable[[object], WatchedStatement],
     ) -> None:
         self._prepared, self._guard, self._effect, self._checked = prepared, guard, effect, checked
@@ -191,10 +216,10 @@ class _GuardedStatement:
     async def fetch(self, *arguments: Any) -> Any:
         await self._guard.wait_to_use_branch()
         with self._watch(arguments):
-            self._prepared = await self._checked(self._prepared, arguments)
+            self._prepared, to_send = await self._checked(self._prepared, arguments)
             if self._effect is Effect.NONE:
-                return await self._prepared.fetch(*arguments)
-            return await self._guard.run_write(self._effect, self._prepared.fetch(*arguments), self._effect_given)
+                return await self._prepared.fetch(*to_send)
+            return await self._guard.run_write(self._effect, self._prepared.fetch(*to_send), self._effect_given)
 
     def _effect_given(self, _rows: object) -> Effect | None:
         return effect_with_result(self._prepared.get_query(), self._prepared.get_statusmsg())

@@ -38,7 +38,7 @@ def session_through(
     from .operations import AsyncpgConnection, connect  # needs greenlet, which SQLite does not
 
     if isinstance(connection, AsyncpgConnection):
-        connection.rejects_fractions = True
+        connection.imitates_psycopg = True
     block = connection.block
     bind = bridge.run(lambda: connect(connection).start()).sync_connection
     assert bind is not None, "it has been started"
@@ -129,6 +129,13 @@ class _BridgedCursor(_Bridged):
                 "PostgreSQL, use branch.connection.copy_records_to_table()"
             )
         return super().__getattr__(name)
+
+    def _on_loop(self, name: str, method: Callable[..., Any], /, *arguments: Any) -> Any:
+        vars(self).pop("rowcount", None)
+        result = super()._on_loop(name, method, *arguments)
+        if name == "executemany" and result is not None:
+            vars(self)["rowcount"] = result  # SQLAlchemy's cursor for asyncpg returns the count, but does not store it
+        return result
 
     def __enter__(self) -> Self:
         return self
