@@ -319,7 +319,7 @@ async def _participant(arguments: argparse.Namespace) -> int:
         where = f"{arguments.host}, port {arguments.port}"
         return complain(f"cannot listen on {where}: {error.strerror}; choose another --host or --port", FAILED)
     except Exception as error:  # noqa: BLE001  # each resource manager has its own errors for a misconfigured database
-        return complain(f"{arguments.database or arguments.kind} cannot be served: {error}", FAILED)
+        return complain(f"the participant cannot start on {arguments.database or arguments.kind}: {error}", FAILED)
     reload_signal.connect(served.reload)
     try:
         say(f"listening on {served.url}")

@@ -192,8 +192,9 @@ async def create_tables(connection: PostgresConnection, schema: str, *names: str
             await connection.script(lock, *(creates(schema, name) for name in names))
         except asyncpg.InsufficientPrivilegeError:
             raise Misconfigured(
-                f"user {user} may not create tables in schema {schema}: as its owner run GRANT USAGE, CREATE ON SCHEMA "
-                f"{identifier(schema)} TO {user}; or create {' and '.join(names)} for it (`outlast help POSTGRESQL`)"
+                f"user {user} may not create tables in schema {schema}, but needs {' and '.join(names)}. As the "
+                f"schema's owner, either run GRANT USAGE, CREATE ON SCHEMA {identifier(schema)} TO {user}; or create "
+                "all of Outlast's tables with postgresql-tables.sql (see `outlast help POSTGRESQL`)"
             ) from None
         report_created(names, [str(name) for (name,) in existing])
     if await _lacking_privileges(connection, schema, names):

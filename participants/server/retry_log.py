@@ -23,7 +23,10 @@ _WORK: Final[Mapping[type[Request], str]] = {
 _NOT_LOGGED: Final = (LOCKED, OPERATION_FAILED)
 """Lock contention is routine, and an unhandled exception has already been logged with its traceback."""
 
-_TOO_SLOW: Final = " (it exceeded a time limit, such as work_within_s, or raised TimeoutError)"
+_MEANINGS: Final[Mapping[str, str]] = {
+    "too_slow": " (it exceeded a time limit, such as work_within_s, or raised TimeoutError)",
+    "schema_changed": " (a schema change has invalidated a cached statement, which will be prepared again)",
+}
 
 
 class RetryLog:
@@ -47,5 +50,5 @@ class RetryLog:
         self._logged.add(failed)
         is_last = len(self._logged) == _LINES_PER_INTERVAL
         note = f" (further failures are not logged for up to {_INTERVAL_S:g} s)" if is_last else ""
-        meaning = _TOO_SLOW if answer.reason == "too_slow" else ""
+        meaning = _MEANINGS.get(answer.reason, "")
         _log.warning("%s %r of %s failed and will be retried: %r%s%s", *failed, answer.reason, meaning, note)
