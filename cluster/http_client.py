@@ -38,6 +38,8 @@ _PROBE_S: Final = 1.0
 
 _EXPIRED: Final = 10
 """OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED."""
+_BAD_EXTENSIONS: Final = (85, 86, 89, 92)
+"""OpenSSL's errors for a missing key identifier or keyUsage, and for basicConstraints that are not critical."""
 
 _EARLIER_TRY: Final = "an earlier attempt has an unknown result and may have taken effect"
 _MAY_BE_DONE: Final = "the outcome is unknown, and the request may have taken effect"
@@ -347,18 +349,27 @@ async def _speaks_tls(url: str) -> bool:
     return True
 
 
+def _certificate_advice(verify_code: int | None) -> str:
+    if verify_code == _EXPIRED:
+        return "replace the expired certificate, and send the server SIGHUP (`outlast help SECURITY`)"
+    if verify_code in _BAD_EXTENSIONS:
+        return (
+            "Python 3.13 and later check the extensions of a certificate and its CA strictly. See "
+            '"Requirements for certificates" in `outlast help SECURITY`'
+        )
+    return (
+        "specify the CA to trust: --ca for nodes, --participant-ca for participants. If an "
+        "intermediate CA issued the certificate, append that CA's certificate to the server's certificate file"
+    )
+
+
 def _unreachable(url: str, error: Exception, silence: str) -> Unreachable:
     match error:
         case TimeoutError():
             return Unreachable(f"{url} {silence}")
         case aiohttp.ClientConnectorCertificateError():
             why = error.certificate_error
-            advice = (
-                "replace the expired certificate, and send the server SIGHUP (`outlast help SECURITY`)"
-                if getattr(why, "verify_code", None) == _EXPIRED
-                else "specify the CA to trust: --ca for nodes, --participant-ca for participants. If an "
-                "intermediate CA issued the certificate, append that CA's certificate to the server's certificate file"
-            )
+            advice = _certificate_advice(getattr(why, "verify_code", None))
             return BadCertificate(f"the certificate of {url} could not be verified ({why}); {advice}")
         case aiohttp.ClientConnectorError():
             return NotConnected(f"{url} cannot be reached: {why_unanswered(error)}")

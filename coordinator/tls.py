@@ -211,6 +211,15 @@ def _has_issued(authority: x509.Certificate, chain: Sequence[x509.Certificate]) 
     return False
 
 
+def _lacks_key_usage(authority: x509.Certificate) -> bool:
+    try:
+        extensions = [each.value for each in authority.extensions]
+    except UNREADABLE:
+        return False  # OpenSSL, which verifies the connections, may still be able to read them
+    is_ca = any(isinstance(each, x509.BasicConstraints) and each.ca for each in extensions)
+    return is_ca and not any(isinstance(each, x509.KeyUsage) for each in extensions)
+
+
 def _check_authority(path: Path, what: str, now: datetime) -> None:
     certificates = read_certificates(path, what)
     # During a CA rotation the file holds several certificates, and only one has to be valid.
@@ -287,6 +296,16 @@ class Tls:
         tls = Tls._read(config, now or datetime.now(UTC))
         if (rejection := tls.rejection()) is not None:
             _log.error("%s", rejection)  # not fatal, because clients with other CA files may accept the certificate
+        for setting, authorities in tls.authorities.items():
+            # Python verifies servers strictly, but not clients. A bundle may hold old CAs that issue nothing here.
+            if setting != "tls.client_ca" and all(map(_lacks_key_usage, authorities)):
+                _log.warning(
+                    "%s: the CA in %s has no keyUsage extension, so nodes and clients on Python 3.13 or later reject "
+                    "the certificates that it issues. Reissue the CA's certificate with the same key and subject, and "
+                    "with keyUsage=critical,keyCertSign",
+                    setting,
+                    _files(config)[setting],
+                )
         return tls
 
     @staticmethod
@@ -344,7 +363,8 @@ class Tls:
                 usages = "serverAuth" if host else "serverAuth and clientAuth"
                 return (
                     f"tls.{name}: connections with {getattr(files, name)} fail ({error}). The certificate must allow "
-                    f"{usages}, and its file must include any intermediate CA that issued it"
+                    f"{usages}, and its file must include any intermediate CA that issued it. For the other "
+                    'requirements, see "Requirements for certificates" in `outlast help SECURITY`'
                 )
         return None
 
@@ -487,7 +507,8 @@ def _check(config: NodeConfig, files: TlsFiles, now: datetime) -> None:
     host, _ = split_address(config.me.api, "api")
     if not _named(covers_host, chain[0], host, what, path):
         raise ConfigError(
-            f"{what}: {path} is not for {host}, where the API listens: clients and the other nodes would reject it"
+            f"{what}: {path} is not for {host}, where the API listens: clients and the other nodes would reject it. "
+            "List the host as a subject alternative name, with DNS: for a name or IP: for an address"
         )
     if files.client_ca is not None:
         _check_authority(files.client_ca, "tls.client_ca", now)

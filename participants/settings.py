@@ -134,7 +134,10 @@ class ServerSettings:
             raise SettingsError("older_caller_tokens need a caller_token")
         for token in (self.caller_token, self.coordinator_token, *self.older_caller_tokens):
             if token is not None and not (token and token.isascii() and token.isprintable() and " " not in token):
-                raise SettingsError("a token must be printable ASCII without spaces")
+                raise SettingsError(
+                    "a token must be printable ASCII without spaces or line breaks; if you read it from a file, call "
+                    "strip() on the text"
+                )
         object.__setattr__(self, "coordinators", tuple(map(_coordinator, self.coordinators)))
         for url in self.coordinators:
             parts = urlsplit(url)

@@ -505,8 +505,8 @@ def _remedy_for_participant(name: str, url: str, trouble: str) -> str:
         by_certificate = ". If the nodes should authenticate by certificate, check their participants.certificate"
         return (
             f"the nodes send the token in participant-{name}.token, or else participant_token. Add that token to the "
-            "participant's --participant-token-file, and restart the participant. Alternatively, correct the nodes' "
-            "token, and send them SIGHUP"
+            "participant's --participant-token-file (in Django, the service's PARTICIPANT_TOKEN), and restart the "
+            "participant. Alternatively, correct the nodes' token, and send them SIGHUP"
         ) + (by_certificate if url.startswith("https://") else "")
     if probes.may_reject_certificate(url, trouble):
         return (

@@ -90,8 +90,9 @@ def require_participants(caller: Caller, participants: Iterable[str]) -> None:
     if caller.participants is not None and not caller.participants.issuperset(filter(None, participants)):
         # The other participants are not named, because the caller may not see the transaction.
         raise NotPermitted(
-            f"{caller.name} is limited to the participants {', '.join(sorted(caller.participants))} in callers_file, "
-            "but this request involves a participant outside that list; nothing was done"
+            f"the caller {caller.name} may use only these participants: {', '.join(sorted(caller.participants))}. "
+            "This request involves another participant, so nothing was done. Use another token, or add the participant "
+            "to the caller's entry in the nodes' callers_file"
         )
 
 

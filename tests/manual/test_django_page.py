@@ -1,11 +1,14 @@
 """A reader of docs/DJANGO.md gets from `startproject` to passing tests, and the page matches the example project."""
 
 import re
+import shlex
 
 import pytest
 
 from outlast.cluster.cli import main
 from outlast.cluster.commands.project import django_files
+from outlast.coordinator.config import NodeConfig
+from outlast.coordinator.credentials import Credentials, participant_token_path
 from outlast.participants.django import config
 from tests import ROOT
 from tests.support.reader import Reader
@@ -37,6 +40,25 @@ def test_the_page_shows_the_files_of_the_example():
     shown = {name: text for name, language, text in TUTORIAL if language}
     assert files[SETTINGS].endswith(shown.pop(SETTINGS))
     assert shown == {name: files[name] for name in shown}
+
+
+def test_the_production_settings_use_the_credentials_that_the_command_creates(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert main(["certs", "tls", "--roles", "--cluster", "shop", "--node", "n1=host1"]) == 0
+    (command,) = [text for _, _, text in BLOCK.findall(PAGE) if text.startswith("outlast certs")]
+    assert main(shlex.split(command.replace("\\\n", ""))[1:]) == 0
+    (code,) = [text for _, _, text in BLOCK.findall(PAGE) if "def service_options" in text]
+    names = {}
+    exec(code.replace("/etc/boxoffice", str(tmp_path / "tls")), names)
+
+    callers = Credentials(NodeConfig.load(tmp_path / "tls" / "node.toml", "n1")).callers
+    assert callers.by_name["web"].participants == {"seats", "billing"}
+    for path, options in names["OUTLAST"]["SERVICES"].items():
+        name = path.rpartition(".")[2]
+        assert callers.by_name[name].participants == {name}
+        assert options["PARTICIPANT_TOKEN"] == participant_token_path(tmp_path / "tls", name).read_text().strip()
+        assert options["CERTIFICATE"].is_file()
+        assert options["KEY"].is_file()
 
 
 def test_the_page_lists_every_key_of_the_setting():

@@ -1,22 +1,19 @@
 """Runs the OpenSSL commands of the security page, and loads the result as a node does."""
 
 import re
+import ssl
 import subprocess
 
 import pytest
 
 from outlast.cluster.cli import main
 from outlast.coordinator.config import NodeConfig
+from outlast.coordinator.serving.tls import handshake_error
 from outlast.coordinator.tls import Tls, covers_host, read_certificates
 from tests import ROOT
 from tests.support.programs import required
 
 pytestmark = pytest.mark.tools
-
-COMPANY_CA = (
-    "openssl req -x509 -newkey rsa:2048 -noenc -days 3650 -subj /CN=nodes -addext keyUsage=critical,keyCertSign "
-    "-keyout nodes-ca.key -out nodes-ca.pem\n"
-)
 
 
 def documented_commands():
@@ -29,14 +26,20 @@ def node_with_own_ca(folder, commands):
     required("openssl", package="openssl")
     nodes = [word for number in (1, 2, 3) for word in ("--node", f"n{number}=host{number}")]
     assert main(["certs", str(folder), "--cluster", "shop", *nodes]) == 0
-    script = f"rm ca.key n1.key n1.pem\n{COMPANY_CA}cp nodes-ca.pem ca.pem\n{commands}"
+    script = f"rm ca.key n1.key n1.pem\n{commands}cp nodes-ca.pem ca.pem"
     subprocess.run(["bash", "-ec", script], cwd=folder, check=True, timeout=60)
     return NodeConfig.load(folder / "node.toml", "n1")
 
 
+def strict_error(tls):
+    """Why Python 3.13 or later would reject the node's certificate, or None."""
+    tls.api_client.verify_flags |= ssl.VERIFY_X509_STRICT
+    return handshake_error(tls.api_server, tls.api_client, "host1")
+
+
 def test_a_node_accepts_the_certificate(tmp_path, caplog):
     config = node_with_own_ca(tmp_path, documented_commands())
-    assert Tls.load(config).rejection() is None
+    assert strict_error(Tls.load(config)) is None
     assert not caplog.text
     certificate, *_ = read_certificates(tmp_path / "n1.pem", "n1")
     assert covers_host(certificate, "host1")
@@ -45,3 +48,9 @@ def test_a_node_accepts_the_certificate(tmp_path, caplog):
 def test_a_certificate_without_client_authentication_is_noticed(tmp_path, caplog):
     Tls.load(node_with_own_ca(tmp_path, documented_commands().replace(",clientAuth", "")))
     assert "certificate purpose" in caplog.text
+
+
+def test_a_node_warns_of_a_ca_that_newer_pythons_reject(tmp_path, caplog):
+    commands = documented_commands().replace("-addext keyUsage=critical,keyCertSign", "")
+    assert "key usage" in strict_error(Tls.load(node_with_own_ca(tmp_path, commands)))
+    assert f"tls.ca: the CA in {tmp_path / 'ca.pem'} has no keyUsage extension" in caplog.text
