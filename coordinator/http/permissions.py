@@ -91,8 +91,8 @@ def require_participants(caller: Caller, participants: Iterable[str]) -> None:
         # The other participants are not named, because the caller may not see the transaction.
         raise NotPermitted(
             f"the caller {caller.name} may use only these participants: {', '.join(sorted(caller.participants))}. "
-            "This request involves another participant, so nothing was done. Use another token, or add the participant "
-            "to the caller's entry in the nodes' callers_file"
+            "To use another one, add it to the caller's entry in the nodes' callers_file. This request involves "
+            "another participant; nothing was done"
         )
 
 
