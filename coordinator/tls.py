@@ -301,8 +301,8 @@ class Tls:
             if setting != "tls.client_ca" and all(map(_lacks_key_usage, authorities)):
                 _log.warning(
                     "%s: the CA in %s has no keyUsage extension, so nodes and clients on Python 3.13 or later reject "
-                    "the certificates that it issues. Reissue the CA's certificate with the same key and subject, and "
-                    "with keyUsage=critical,keyCertSign",
+                    "the certificates that it issues. Reissue the CA's certificate with keyUsage=critical,"
+                    "keyCertSign, and keep its key, subject and serial number",
                     setting,
                     _files(config)[setting],
                 )
@@ -362,9 +362,9 @@ class Tls:
             if server and client and (error := handshake_error(server, client, host)):
                 usages = "serverAuth" if host else "serverAuth and clientAuth"
                 return (
-                    f"tls.{name}: connections with {getattr(files, name)} fail ({error}). The certificate must allow "
-                    f"{usages}, and its file must include any intermediate CA that issued it. For the other "
-                    'requirements, see "Requirements for certificates" in `outlast help SECURITY`'
+                    f"tls.{name}: connections with {getattr(files, name)} fail ({error}). The certificate and its CA "
+                    'must meet the "Requirements for certificates" in `outlast help SECURITY`. For example, the '
+                    f"certificate must allow {usages}, and its file must include any intermediate CA that issued it"
                 )
         return None
 

@@ -53,6 +53,20 @@ def report_truncation(query: str, number: int, values: Iterable[Any], *, strict:
         )
 
 
+def is_in_division(query: str, number: int) -> bool:
+    """Whether the statement divides, and the parameter is a dividend, a divisor or a factor."""
+    code = code_of(query)
+    return "/" in code and (number in _factors(query) or re.search(rf"\${number}\s*/", code) is not None)
+
+
+def reject_integer_division(number: int) -> None:
+    """Raises `ValueError` for a value such as 4.0, which would make `10 / $1` yield 2 instead of 2.5."""
+    raise ValueError(
+        f"parameter ${number} is a float or a Decimal, but PostgreSQL expects an integer there, so a division could "
+        "drop its remainder: write CAST(... AS numeric) around the parameter, or pass an int for integer division"
+    )
+
+
 def _is_nearly_whole(value: Any) -> bool:
     """Whether a rounding error has left a float just short of the integer that it was meant to be."""
     if not isinstance(value, float) or not abs(value) < _LARGEST_AMOUNT:

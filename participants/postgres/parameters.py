@@ -19,7 +19,7 @@ from typing import Any, Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from ..calls.write_recognition import code_of
-from .fractions import is_fraction, report_truncation
+from .fractions import is_fraction, is_in_division, reject_integer_division, report_truncation
 
 _log = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ class ParameterChecks:
 
         Returns True if the statement is outdated. The connection's cached statements have then been dropped.
         expected: the `parameter_types` of the statement that will run, unless that is the connection's cached one.
-        strict: raise for every truncated fraction, and not only for factors.
+        strict: raise for every truncated fraction, and not only for factors. Also raise if 4.0 would divide as 4.
         """
         if self._current_types and not _PLAIN_WRITE.match(query):
             self._current_types.clear()  # the statement may alter a table, or change the search path
@@ -80,10 +80,11 @@ class ParameterChecks:
         if expected is None:
             expected = parameter_types(await connection._prepare(query, use_cache=True))  # noqa: SLF001
         changed = _changed(expected, values, zone)
-        if not changed:
+        divided = _divided_as_integers(query, expected, values) if strict else []
+        if not changed and not divided:
             return False
         # Truncating a fraction does the most damage, so that decision never rests on an earlier answer.
-        if query not in self._current_types or not changed.keys().isdisjoint(_INTEGERS):
+        if query not in self._current_types or divided or not changed.keys().isdisjoint(_INTEGERS):
             # asyncpg never closes a named statement while its cache holds another one with the same text, so a SQL
             # comment makes the text differ. An unnamed statement would replace the application's own unnamed statement.
             self._current_types[query] = parameter_types(await connection.prepare(f"{query}\n-- outlast"))
@@ -93,6 +94,8 @@ class ParameterChecks:
             changed = _changed(current, values, zone)
         for kind, numbers in changed.items():
             _report(query, kind, numbers, values, strict=strict)
+        if strict and (divided := _divided_as_integers(query, current, values)):
+            reject_integer_division(divided[0])
         return current != expected
 
     async def as_psycopg_sends(self, connection: Any, query: str, rows: Sequence[Any]) -> Sequence[Any]:
@@ -108,7 +111,7 @@ class ParameterChecks:
 
 
 def with_decimals(row: Any, types: Mapping[int, str]) -> Any:
-    """Replaces each float in a `numeric` parameter with the number that Python prints for it.
+    """Replaces each float in a `numeric` parameter with its first 15 digits, as PostgreSQL does for psycopg.
 
     asyncpg would send the float's exact binary value. That is 2.67499... for 2.675, which a column rounds to 2.67.
     """
@@ -120,7 +123,7 @@ def with_decimals(row: Any, types: Mapping[int, str]) -> Any:
 def _decimal(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_decimal(item) for item in value]
-    return Decimal(repr(float(value))) if isinstance(value, float) else value
+    return Decimal(f"{float(value):.15g}") if isinstance(value, float) else value
 
 
 def parameter_types(prepared: Any) -> dict[int, str]:
@@ -159,6 +162,17 @@ def _changed(types: dict[int, str], values: dict[int, list[Any]], zone: str) -> 
         if conversion is not None and any(conversion.changes(value, zone) for value in values.get(number, ())):
             found[kind].append(number)
     return found
+
+
+def _divided_as_integers(query: str, types: dict[int, str], values: dict[int, list[Any]]) -> list[int]:
+    """The numbers of the integer parameters that are part of a division, and have a float or a Decimal as a value."""
+    return [
+        number
+        for number, found in values.items()
+        if types.get(number) in _INTEGERS
+        and any(isinstance(value, float | Decimal) for value in found)
+        and is_in_division(query, number)
+    ]
 
 
 def _is_inexact_float(value: Any, _zone: str) -> bool:

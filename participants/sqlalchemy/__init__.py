@@ -11,6 +11,7 @@ local_settings  warns of a SET LOCAL that outlives session.commit() on PostgreSQ
 schema_maps     warns of a schema_translate_map that outlives session.commit()
 operations      provides `branch.session()`, a session in the transaction of an operation
 sync_sessions   provides that session to plain functions
+like_psycopg    makes it give the same results as psycopg on PostgreSQL
 on_sqlite       provides it on SQLite
 sqlite_locks    makes `with_for_update` lock rows there
 branch_session  is the class of that session

@@ -45,12 +45,14 @@ async def _lend() -> Any:
 
 
 @cache
-def _engine(url: str, _database: Hashable, *, counts_rows: bool) -> AsyncEngine:
+def _engine(url: str, _database: Hashable, *, imitates_psycopg: bool) -> AsyncEngine:
     engine = create_async_engine(url, async_creator=_lend, poolclass=NullPool, pool_reset_on_return=None)
     # The drivers have server-side cursors only in transactions that they have begun themselves.
     engine.dialect.supports_server_side_cursors = False
-    # With this flag, a flush raises `StaleDataError` if one of several rows that it updates has disappeared.
-    engine.dialect.supports_sane_multi_rowcount |= counts_rows
+    if imitates_psycopg:
+        from .like_psycopg import adapt_dialect  # needs asyncpg, which MariaDB does not
+
+        adapt_dialect(engine.dialect)
     # The participant has begun the transaction already, so a session can only check its isolation level.
     vars(engine.dialect).update(set_isolation_level=_require_isolation, reset_isolation_level=_ignore)
     if engine.dialect.name in DIALECTS:
@@ -72,8 +74,8 @@ def _require_isolation(adapted: Any, wanted: str) -> None:
 def connect(connection: "AsyncpgConnection | AsyncmyConnection") -> AsyncConnection:
     """SQLAlchemy's connection on top of a branch's. Start it in the same task."""
     _lent.set(connection)
-    counts_rows = isinstance(connection, AsyncpgConnection) and connection.imitates_psycopg
-    return _engine(connection.url, connection.database, counts_rows=counts_rows).connect()
+    imitates_psycopg = isinstance(connection, AsyncpgConnection) and connection.imitates_psycopg
+    return _engine(connection.url, connection.database, imitates_psycopg=imitates_psycopg).connect()
 
 
 @asynccontextmanager
@@ -153,9 +155,10 @@ class AsyncpgConnection:
         if self.imitates_psycopg:
             with self._branch.watch(query, (rows,)):
                 rows = await self._branch.parameters.as_psycopg_sends(self._branch.driver_connection(), query, rows)
-            # asyncpg reports a count only for a single statement. The ORM does not need the count of an INSERT.
-            if not _INSERT.match(query):
-                return sum([_row_count(await self._branch.execute(query, *row)) for row in rows])
+            if not _INSERT.match(query):  # counting is slow, and the ORM does not need the count of an INSERT
+                from .like_psycopg import execute_counting_rows
+
+                return await execute_counting_rows(self._branch, query, rows)
         await self._branch.executemany(query, rows)
         return None
 
@@ -184,12 +187,6 @@ class AsyncpgConnection:
             return prepared, to_send
 
         return _GuardedStatement(first, self.block.guard, effect_of(query), checked, partial(self._branch.watch, query))
-
-
-def _row_count(tag: str) -> int:
-    """The number at the end of a command tag such as `UPDATE 1`, or 0 for a tag such as `CALL`."""
-    count = tag.rpartition(" ")[2]
-    return int(count) if count.isdigit() else 0
 
 
 class _GuardedStatement:

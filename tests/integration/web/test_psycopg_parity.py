@@ -6,6 +6,7 @@ from decimal import Decimal
 
 import pytest
 from sqlalchemy import ARRAY, Numeric, create_engine, delete, insert, select, text, update
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.orm.exc import StaleDataError
 
@@ -106,7 +107,51 @@ def float_in_a_comparison(session):
     return session.scalar(text("SELECT count(*) FROM parity_seat WHERE price = :price"), {"price": 19.99})
 
 
+def computed_float(session):
+    session.add(Seat(id=1, price=4.35 * 0.7))
+    return prices(session)
+
+
+def factor_with_more_digits_than_the_column(session):
+    session.add(Seat(id=1, price=1000))
+    session.execute(update(Seat).values(price=Seat.price * Decimal("1.075")))
+    return prices(session)
+
+
+def comparison_with_more_digits_than_the_column(session):
+    session.add(Seat(id=1, price=1000))
+    return session.execute(delete(Seat).where(Seat.price == Decimal("1000.004"))).rowcount
+
+
+def divisions(session):
+    session.add(Seat(id=10))
+    session.flush()
+    by_integer = session.scalar(text("SELECT id / :n FROM parity_seat WHERE id = :id"), {"n": 4, "id": 10.0})
+    by_float = session.scalar(text("SELECT id / CAST(:n AS numeric) FROM parity_seat"), {"n": 4.0})
+    return [by_integer, float(by_float), float(session.scalar(select(Seat.id / 4.0)))]
+
+
+def failed_batch(session):
+    seats(session)
+    with pytest.raises(DBAPIError):
+        session.execute(text("UPDATE parity_seat SET id = :new WHERE id = 0"), [{"new": 7}, {"new": 2**40}])
+
+
+def failed_batch_in_a_savepoint(session):
+    savepoint = session.begin_nested()
+    failed_batch(session)
+    with pytest.raises(DBAPIError):
+        session.scalar(select(Seat.id))
+    savepoint.rollback()
+    return list(session.scalars(select(Seat.id)))
+
+
 PROGRAMS = {
+    computed_float: ["3.05"],
+    factor_with_more_digits_than_the_column: ["1075.00"],
+    comparison_with_more_digits_than_the_column: 0,
+    divisions: [2, 2.5, 2.5],
+    failed_batch_in_a_savepoint: [],
     flush_of_several_rows: ["ann"] * 3,
     flush_after_one_row_has_vanished: "stale",
     bulk_update_of_a_missing_row: "stale",
@@ -161,6 +206,19 @@ async def test_the_result_is_the_same_as_with_psycopg(bench, engine, program, ca
 async def test_values_that_only_psycopg_accepts_fail_the_operation(bench, values):
     answer = await answer_to(bench, lambda session: session.add(Seat(id=1, **values)))
     assert answer.reason == "operation_failed"
+
+
+@pytest.mark.usefixtures("engine")
+async def test_the_first_rows_of_a_failed_batch_never_commit(bench):
+    assert (await answer_to(bench, failed_batch)).reason.startswith("failed_transaction")
+
+
+@pytest.mark.parametrize("value", [4.0, Decimal(4)])
+@pytest.mark.parametrize("expression", ["10 / :n", ":n / 10", "10 * :n / 3"])
+async def test_a_float_never_causes_an_integer_division(bench, caplog, expression, value):
+    answer = await answer_to(bench, lambda session: session.scalar(text(f"SELECT {expression}"), {"n": value}))
+    assert answer.reason == "operation_failed"
+    assert "could drop its remainder" in caplog.text
 
 
 @pytest.mark.usefixtures("engine")
