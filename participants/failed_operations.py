@@ -77,6 +77,12 @@ def remember(key: BranchId, error: BaseException) -> None:
             del _exceptions[next(iter(_exceptions))]
 
 
+def forget(key: BranchId) -> None:
+    """Drops the exception of an earlier attempt, so that it is not reported with the failure of the next one."""
+    with _lock:
+        _exceptions.pop((key, is_compensating(key)), None)
+
+
 def described(key: BranchId, *, with_message: bool, of_compensation: bool = False) -> str | None:
     """Returns the class of the branch's latest exception, and optionally its message. None if there is none."""
     with _lock:

@@ -101,7 +101,7 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
         first = "retries cannot supply the missing result, so"
     if each["for"] == "operator":
         said = "it has no record of the step, although it had acknowledged the step"
-    elif is_unhandled_exception(said):
+    elif is_unhandled_exception(said) or each.get("exception"):
         said = f"{with_exception(said, each)}; the participant's log has the traceback"
     return Finding(
         severity=Severity.CRITICAL if stuck else Severity.WARNING,

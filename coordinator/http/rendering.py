@@ -13,7 +13,7 @@ from ..leader.waiting import Waiting
 from ..ledger.compressed_results import result_of
 from ..ledger.generated_keys import given
 from ..ledger.verdicts import Participant
-from ..protocol.causes import is_unhandled_exception
+from ..protocol.causes import may_have_exception
 from ..protocol.effects import Send
 from ..protocol.messages import Done, Prepared, ReadOnly, Refused, Request, Started, Undo
 from ..protocol.registry import PROTOCOLS, SAGA
@@ -84,7 +84,7 @@ def transaction(
     if waiting is not None:
         rendered["waiting_for"] = [_waiting(each, is_saga=is_saga) for each in waiting]
     if exceptions:
-        failing = [row for row in rendered.get("waiting_for", ()) if is_unhandled_exception(row["trouble"])]
+        failing = [row for row in rendered.get("waiting_for", ()) if may_have_exception(row["trouble"])]
         for row in (*rendered["branches"], *failing):
             if row["branch"] in exceptions:
                 row["exception"] = exceptions[row["branch"]]

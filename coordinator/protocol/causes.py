@@ -13,6 +13,9 @@ OPERATION_FAILED: Final = "operation_failed"
 LOCKED: Final = "locked"
 """The prefix of the reason of every refusal caused by a lock. Programs match on it."""
 
+CONNECTION_LOST: Final = "connection_lost"
+"""The reason for a lost database connection, and for an `OSError` that an operation has raised itself."""
+
 COMPENSATION_FAILED: Final = "compensation_failed"
 """Begins the reason for retrying a step that has refused, but cannot report that until it has been compensated."""
 
@@ -66,9 +69,18 @@ def is_compensation_failure(reason: str | None) -> bool:
 
 def is_unhandled_exception(reason: str | None) -> bool:
     """Whether `reason` reports an unhandled exception, either in an operation or in the compensation of a refusal."""
+    return _reports(reason, OPERATION_FAILED)
+
+
+def may_have_exception(reason: str | None) -> bool:
+    """Whether a participant can name an exception along with `reason`."""
+    return is_unhandled_exception(reason) or _reports(reason, CONNECTION_LOST)
+
+
+def _reports(reason: str | None, failure: str) -> bool:
     if reason is not None and is_compensation_failure(reason):
-        return reason.endswith(f"({OPERATION_FAILED})")
-    return reason == OPERATION_FAILED
+        return reason.endswith(f"({failure})")
+    return reason == failure
 
 
 def one_line(text: str) -> str:

@@ -16,6 +16,7 @@ from typing import Protocol, TypeVar
 import asyncmy.errors
 
 from ..blockers import NoLock
+from ..failed_operations import forget, remember
 from ..lost_tables import table_missing
 from ..manager import BranchId, Unavailable, unreachable
 from ..operations import Refuse, refusal_of
@@ -195,6 +196,7 @@ class Runner:
     async def operate(self, session: Session, branch: MariaDbBranch, operation: Callable[[], Awaitable[_T]]) -> _T:
         """Runs an operation and returns its result. Any failure of the operation is raised as `Refuse`."""
         key = BranchId(branch.gid, branch.branch)
+        forget(key)
         try:
             result = await operation()
             branch.end()
@@ -224,6 +226,7 @@ class Runner:
             raise Refuse("too_slow", retryable=True) from error
         except (Exception, SystemExit) as error:  # an operation may only fail its own branch
             if branch.failure is None and is_loss(error):  # a connection that the operation opened itself
+                remember(key, error)
                 log_exception(_log, "%s failed with an error that can be retried", key, error)
             # The statement's original error is more informative than the exception that the operation turned it into.
             raise operation_failed(branch.failure or error, key) from error

@@ -19,6 +19,7 @@ from typing import Any, Final, TypeVar
 
 import asyncpg
 
+from ..failed_operations import forget, remember
 from ..lost_tables import table_missing
 from ..manager import BranchId, Unavailable
 from ..operations import Refuse, refusal_of
@@ -146,6 +147,7 @@ class Runner:
         """
         key, about = BranchId(branch.gid, branch.branch), f"branch {branch.branch} of {branch.gid}"
         session = session_name(branch.gid, branch.branch)
+        forget(key)
         try:
             try:
                 tag = await connection.execute(begin)
@@ -186,6 +188,7 @@ class Runner:
                 await self._require_own(connection, session, about)
                 raise refusal_of(error, key) from error
             if not connection.is_closed():  # the operation has lost another connection, or has misused this one
+                remember(key, error)
                 log_exception(_log, "%s failed with an error that can be retried", key, error)
             else:
                 _log.warning("%s lost its database connection: %s", about, said(error.__cause__ or error))

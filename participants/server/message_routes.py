@@ -9,7 +9,7 @@ import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
-from outlast.coordinator.protocol.causes import is_compensation_failure, is_unhandled_exception
+from outlast.coordinator.protocol.causes import is_compensation_failure, may_have_exception
 from outlast.coordinator.protocol.messages import Do, Halt, Pending, Undo
 from outlast.coordinator.reading.json_text import Malformed, json_utf8, json_value
 from outlast.coordinator.serving.answers import in_json
@@ -158,7 +158,7 @@ class Messages:
                 return self._said(unavailable(asked.cause, asked.exception_class))
             answer = Pending(gid=key.gid, branch=key.branch)
         status, body = answer_to_wire(asked.envelope.message, answer)
-        if is_unhandled_exception(reason := body.get("reason")):
+        if may_have_exception(reason := body.get("reason")):
             of_compensation = type(asked.envelope.message) is Undo or is_compensation_failure(reason)
             exception = described(key, with_message=self._settings.exception_messages, of_compensation=of_compensation)
             if exception is not None:

@@ -124,6 +124,59 @@ async def test_exceptions_are_shown_and_their_messages_only_after_opting_in(node
     assert (SECRET in str(shown)) == opted_in
 
 
+async def test_an_operations_own_os_error_is_named_whatever_its_reason(node, seats, database, tmp_path, capsys):
+    operations, template = Operations(), tmp_path / "ticket.txt"
+
+    @operations.operation("print")
+    def print_ticket(branch) -> None:
+        template.read_text()
+
+    @operations.undo("print")
+    def void(branch, done: None) -> None: ...
+
+    reason = "operation_failed" if database.kind == "sqlite" else "connection_lost"
+    async with seats(operations) as client:
+        txn = await client.submit([Branch("seats", {"op": "print"})], timeout_s=60)
+        assert [(each.reason, each.exception) for each in txn.branches] == [(reason, "FileNotFoundError")]
+        saga = await client.submit(saga_of("print", retry_errors=True), wait="none", timeout_s=600)
+        print_transaction(await waits_with(node, saga.gid, reason))
+        assert f"to run the step seats: {reason} (FileNotFoundError)" in capsys.readouterr().out
+        template.touch()
+        ended = await client.get(saga.gid, wait="ended")
+    assert ended.committed
+    assert ended.branches[0].exception is None
+
+
+@pytest.mark.parametrize("databases", ["postgres", "mariadb"], indirect=True)
+async def test_a_lost_connection_is_not_blamed_on_an_earlier_attempts_exception(node, seats, database):
+    operations, is_connection_lost = Operations(), asyncio.Event()
+
+    @operations.operation("print")
+    async def print_ticket(branch) -> None:
+        if not is_connection_lost.is_set():
+            raise FileNotFoundError
+        if database.kind == "postgres":
+            await branch.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+        else:
+            (connection_id,) = await branch.one("SELECT CONNECTION_ID()")
+            await database.run(f"KILL {connection_id}")
+            await branch.execute("SELECT SLEEP(1)")
+
+    @operations.undo("print")
+    def void(branch, done: None) -> None: ...
+
+    async def has_no_exception():
+        (waiting,) = (await node.show(saga.gid))["waiting_for"]
+        return waiting["trouble"] == "connection_lost" and "exception" not in waiting
+
+    async with seats(operations) as client:
+        saga = await client.submit(saga_of("print"), wait="none", timeout_s=600)
+        shown = await waits_with(node, saga.gid, "connection_lost")
+        assert shown["waiting_for"][0]["exception"] == "FileNotFoundError"
+        is_connection_lost.set()
+        await eventually(has_no_exception, "a failure without an exception", pause_s=0.02)
+
+
 async def test_a_failing_compensation_of_a_refused_step_is_not_blamed_on_the_operation(node, seats, capsys, caplog):
     operations, failures = Operations(), [ZeroDivisionError(), Refuse("closed")]
 

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from ...ledger.verdicts import Participant
+from ...protocol.causes import OPERATION_FAILED, may_have_exception
 from ...protocol.transaction import LAST_MS, Transaction
 from ...reading.names import DELIVERED
 from ...restore.questions import NoAnswer
@@ -137,9 +138,10 @@ class Flows(RouteGroup):
         for each in waiting or ():
             if each.branch == heard["branch"]:
                 why = each.trouble or ("no answer" if each.down_since else None)
-        if why == "operation_failed":
-            exception = self._driver.delivery.exceptions.of(txn.gid).get(heard["branch"], "see the subscriber's log")
-            why = f"{why} ({exception})"
+        exception = self._driver.delivery.exceptions.of(txn.gid).get(heard["branch"])
+        if why == OPERATION_FAILED or (exception and may_have_exception(why)):
+            detail = exception or "see the subscriber's log"
+            why = f"{why} ({detail})"
         return _Event(
             topic=heard["branch"],
             id=event,

@@ -1,4 +1,4 @@
-"""Remembers the exceptions that participants report with `operation_failed`.
+"""Remembers the exceptions that participants report with `operation_failed` or `connection_lost`.
 
 This is soft state. An exception's message may hold secrets, so it is never written to the log or to a backup.
 """
@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from ...protocol.causes import is_unhandled_exception, one_line
+from ...protocol.causes import is_unhandled_exception, may_have_exception, one_line
 from ...protocol.messages import Answer, Pending, Refused, Request
 
 TRANSACTIONS_LIMIT: Final = 10_000
@@ -32,11 +32,13 @@ class ReportedExceptions:
         if type(answer) is Refused or type(answer) is Pending:
             if answer.reason is None:
                 return  # the next attempt is still running
-            if is_unhandled_exception(answer.reason):
+            if may_have_exception(answer.reason):
                 text = body.get("exception") if isinstance(body, dict) else None
                 if isinstance(text, str) and (text := one_line(text)):
                     self._remember(message, text)
-                return
+                    return
+            if is_unhandled_exception(answer.reason):
+                return  # a restarted participant repeats the reason, but no longer knows the exception
         if message.gid in self._by_gid:
             self._forget(message)
 

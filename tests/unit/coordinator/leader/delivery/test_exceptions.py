@@ -16,7 +16,9 @@ FAILED = Pending(**KEY, reason="operation_failed")
     [
         (DO, Pending(**KEY), True),
         (UNDO, Acked(**KEY), True),
+        (DO, FAILED, True),
         (DO, Done(**KEY), False),
+        (DO, Pending(**KEY, reason="connection_lost"), False),
         (DO, Pending(**KEY, reason="locked"), False),
     ],
 )
