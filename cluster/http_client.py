@@ -21,7 +21,14 @@ from outlast.coordinator.client.retries import backoff_s, jittered_s
 from outlast.coordinator.client.sender import retry_after_s
 from outlast.coordinator.client.tls import context_of
 from outlast.coordinator.config import ConfigError
-from outlast.coordinator.reading.addresses import NAME_KEPT_S, is_loopback, speaks_no_tls, why_unanswered
+from outlast.coordinator.reading.addresses import (
+    BAD_EXTENSIONS,
+    NAME_KEPT_S,
+    STRICT_CHECKS,
+    is_loopback,
+    speaks_no_tls,
+    why_unanswered,
+)
 from outlast.coordinator.reading.json_text import MAX_NESTING, json_bytes, json_value, nested_too_deeply
 from outlast.coordinator.serving.tls import presented_certificate
 
@@ -38,8 +45,6 @@ _PROBE_S: Final = 1.0
 
 _EXPIRED: Final = 10
 """OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED."""
-_BAD_EXTENSIONS: Final = (85, 86, 89, 92)
-"""OpenSSL's errors for a missing key identifier or keyUsage, and for basicConstraints that are not critical."""
 
 _EARLIER_TRY: Final = "an earlier attempt has an unknown result and may have taken effect"
 _MAY_BE_DONE: Final = "the outcome is unknown, and the request may have taken effect"
@@ -352,11 +357,8 @@ async def _speaks_tls(url: str) -> bool:
 def _certificate_advice(verify_code: int | None) -> str:
     if verify_code == _EXPIRED:
         return "replace the expired certificate, and send the server SIGHUP (`outlast help SECURITY`)"
-    if verify_code in _BAD_EXTENSIONS:
-        return (
-            "Python 3.13 and later check the extensions of a certificate and its CA strictly. See "
-            '"Requirements for certificates" in `outlast help SECURITY`'
-        )
+    if verify_code in BAD_EXTENSIONS:
+        return f'{STRICT_CHECKS}. See "Requirements for certificates" in `outlast help SECURITY`'
     return (
         "specify the CA to trust: --ca for nodes, --participant-ca for participants. If an "
         "intermediate CA issued the certificate, append that CA's certificate to the server's certificate file"

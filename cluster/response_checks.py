@@ -240,7 +240,7 @@ def awaited(each: dict[str, Any]) -> str:
             of = f"of {each['participant']} (branch {each['branch']})"
             words = {
                 "vote": f"the vote {of}",
-                "ack": f"{each['participant']} to apply the decision to the branch {each['branch']}",
+                "ack": f"{each['participant']} to apply the decision (branch {each['branch']})",
                 "step": f"{each['participant']} to run the step {each['branch']}",
                 "undo": f"{each['participant']} to compensate the step {each['branch']}",
             }.get("undo" if is_compensation_failure(each["trouble"]) else what, f"{what} {of}")

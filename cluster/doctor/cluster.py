@@ -10,6 +10,7 @@ from urllib.parse import quote
 from outlast.coordinator.leader.clock_skew import wrong_clocks
 from outlast.coordinator.levels import OLDEST, PROTOCOL_LEVELS
 from outlast.coordinator.protocol.causes import cause_in
+from outlast.coordinator.reading.addresses import STRICT_CHECKS
 
 from ..http_client import ApiResponse, BadCertificate, Caller, Unreachable
 from ..local.moved_participant import rename_warning
@@ -513,6 +514,11 @@ def _remedy_for_participant(name: str, url: str, trouble: str) -> str:
             "check that the participant is running, and search its log for `TLS handshake`: it may be rejecting the "
             "leader's client certificate. If so, set the nodes' participants.certificate to an unexpired node "
             "certificate from the participant's --client-ca"
+        )
+    if STRICT_CHECKS in trouble:
+        return (
+            "reissue the participant's certificate or its CA's certificate with the missing extensions "
+            '("Requirements for certificates" in `outlast help SECURITY`). Send SIGHUP to the side that you changed'
         )
     if "certificate" in trouble.lower():
         return (

@@ -317,8 +317,9 @@ def _settings(facts: PostgresFacts) -> Iterable[Finding]:
         yield about(
             Severity.CRITICAL,
             "no_slots",
-            "max_prepared_transactions is 0, so nothing can be prepared",
-            f"ALTER SYSTEM SET max_prepared_transactions = 200; {restart}",
+            "max_prepared_transactions is 0, so this server cannot run two-phase commits",
+            f"ALTER SYSTEM SET max_prepared_transactions = 200; {restart}; no action is needed if the server runs "
+            "only sagas, TCC reservations and events",
         )
     elif used >= slots * _SLOTS_NEARLY_FULL:
         yield about(

@@ -26,6 +26,9 @@ _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH
 
 _UNKNOWN_ISSUER: Final = (18, 19, 20, 21)
 """OpenSSL's codes for a certificate from an untrusted CA."""
+BAD_EXTENSIONS: Final = (85, 86, 89, 92)
+"""OpenSSL's codes for a missing key identifier or keyUsage, and for basicConstraints that are not critical."""
+STRICT_CHECKS: Final = "Python 3.13 and later check the extensions of a certificate and its CA strictly"
 
 
 NAME_KEPT_S: Final = 1
@@ -161,9 +164,12 @@ def why_unanswered(error: BaseException) -> str:
         return "the server uses plain HTTP, so its URL must begin with http://"
     cause = getattr(error, "certificate_error", getattr(error, "os_error", error))
     if isinstance(cause, ssl.SSLCertVerificationError):
-        advice = "; specify the file of the CA that issued it, and check that the server sends any intermediate CA"
-        issuer = advice if cause.verify_code in _UNKNOWN_ISSUER else ""
-        return f"its certificate was rejected: {cause.verify_message}{issuer}"
+        advice = ""
+        if cause.verify_code in _UNKNOWN_ISSUER:
+            advice = "; specify the file of the CA that issued it, and check that the server sends any intermediate CA"
+        elif cause.verify_code in BAD_EXTENSIONS:
+            advice = f"; {STRICT_CHECKS}"
+        return f"its certificate was rejected: {cause.verify_message}{advice}"
     number = cause.errno if isinstance(cause, OSError) and not isinstance(cause, ssl.SSLError) else None
     if number is not None and number in errorcode:
         return os.strerror(number).lower()  # the exception's own message would repeat the address

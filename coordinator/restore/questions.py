@@ -173,6 +173,8 @@ class ParticipantQueries:
                     raise NoAnswer(_cause(raw) or f"{what} returned status {response.status}", response.status)
         except TimeoutError as error:
             raise NoResponse(f"no answer within {within_s:g} s") from error
+        except aiohttp.ClientConnectorCertificateError as error:
+            raise NoResponse(why_unanswered(error)) from error
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise NoResponse(f"no answer: {why_unanswered(error)}") from error
         return _object(raw, what)

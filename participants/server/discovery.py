@@ -55,7 +55,8 @@ class _Seed:
         if isinstance(found, str):
             if self.trouble is None:
                 self.since = time.time()
-                _log.warning("cannot use any of the nodes at %s: %s", ", ".join(self.nodes.urls), found)
+                which = "the node" if len(self.nodes.urls) == 1 else "any of the nodes"
+                _log.warning("cannot use %s at %s: %s", which, ", ".join(self.nodes.urls), found)
             self.trouble = found
             return
         self.trouble = self.since = None

@@ -3,15 +3,22 @@
 import re
 import ssl
 import subprocess
+from dataclasses import replace
 
 import pytest
 
 from outlast.cluster.cli import main
-from outlast.coordinator.config import NodeConfig
+from outlast.cluster.doctor import cluster
+from outlast.cluster.doctor.findings import Report
+from outlast.cluster.http_client import BadCertificate, Caller
+from outlast.coordinator.config import NodeConfig, ParticipantFiles
 from outlast.coordinator.serving.tls import handshake_error
 from outlast.coordinator.tls import Tls, covers_host, read_certificates
 from tests import ROOT
+from tests.support.certificates import TOKEN
+from tests.support.nodes import configs, running
 from tests.support.programs import required
+from tests.unit.participants.server.servers import serving
 
 pytestmark = pytest.mark.tools
 
@@ -54,3 +61,26 @@ def test_a_node_warns_of_a_ca_that_newer_pythons_reject(tmp_path, caplog):
     commands = documented_commands().replace("-addext keyUsage=critical,keyCertSign", "")
     assert "key usage" in strict_error(Tls.load(node_with_own_ca(tmp_path, commands)))
     assert f"tls.ca: the CA in {tmp_path / 'ca.pem'} has no keyUsage extension" in caplog.text
+
+
+async def test_the_doctor_and_the_commands_explain_a_rejection_by_a_newer_python(tmp_path, monkeypatch):
+    def strict_context(*arguments, **options):
+        context = default_context(*arguments, **options)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    node_with_own_ca(tmp_path, documented_commands().replace("-addext keyUsage=critical,keyCertSign", ""))
+    default_context, ca, report = ssl.create_default_context, tmp_path / "ca.pem", Report()
+    monkeypatch.setattr(ssl, "create_default_context", strict_context)
+    async with (
+        serving(certificate=tmp_path / "n1.pem", key=tmp_path / "n1.key", caller_token=TOKEN) as stock,
+        running(replace(configs(participant_token=TOKEN)[0], participants=ParticipantFiles(ca=ca))) as node,
+        Caller([node.url], ca=ca) as caller,
+    ):
+        await node.register("stock", stock.url)
+        cluster.judge(await cluster.look(caller), report, limit_s=600)
+        with pytest.raises(BadCertificate, match=r"Python 3\.13 .*Requirements for certificates"):
+            await caller.once("GET", f"{stock.url}/healthz", within_s=20)
+    (found,) = [each for each in report.findings if each.code == "participant_down"]
+    assert "key usage extension; Python 3.13 and later" in found.what
+    assert "Requirements for certificates" in found.todo

@@ -349,7 +349,7 @@ def test_unfinished_transactions_are_explained_and_a_restart_is_not_advised():
     assert codes(report) == ["transaction_stuck", "transaction_stuck"]
     (why,) = report.in_flight[0].why
     assert why == (
-        "waiting for orders to apply the decision to the branch orders; "
+        "waiting for orders to apply the decision (branch orders); "
         "the participant has not responded since then: refused"
     )
     assert f"outlast tx resolve {GID} --branch orders --commit" in report.findings[0].todo

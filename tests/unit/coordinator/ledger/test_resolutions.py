@@ -267,7 +267,7 @@ async def test_a_commit_that_waits_for_a_confirm_that_fails_says_why(
     assert waiting == {
         "for": "ack", "branch": "shut", "participant": "shut", "trouble": "frozen", "down_since": None
     }  # fmt: skip
-    assert awaited(waiting) == "shut to apply the decision to the branch shut: frozen"
+    assert awaited(waiting) == "shut to apply the decision (branch shut): frozen"
     scripted.rule = honest
     await eventually(lambda: not node.node.ledger.unfinished)
 
