@@ -4,7 +4,7 @@ import re
 from enum import Enum, auto
 from typing import Final
 
-_NOT_CODE: Final = re.compile(
+NOT_CODE: Final = re.compile(
     r"""--[^\n]*|/\*.*?\*/|\bE'(?:[^'\\]|\\.)*'|'[^']*'|"[^"]*"|`[^`]*`|\$(\w*)\$.*?\$\1\$""", re.DOTALL | re.IGNORECASE
 )
 """Comments, string literals and quoted names."""
@@ -83,4 +83,4 @@ def code_of(sql: object) -> str:
         # Rendering may need a connection. The keywords are in the parts that are plain SQL.
         parts = re.findall(r"""\bSQL\((['"])(.*?)(?<!\\)\1\)""", repr(sql))
         sql = " _ ".join(text.replace("\\n", "\n").replace("\\t", " ") for _, text in parts)
-    return _NOT_CODE.sub(" ", str(sql))
+    return NOT_CODE.sub(" ", str(sql))

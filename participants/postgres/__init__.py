@@ -19,6 +19,7 @@ sync_branch         the object that a plain function receives in its thread
 savepoints          makes a branch's events follow its savepoints
 parameters          notices parameters that asyncpg would change
 fractions           reports a fraction that asyncpg would truncate
+psycopg_values      converts values for code that was written for psycopg
 advisory_locks      warns about advisory locks that do not last until the commit
 proxies             wraps the asyncpg objects that can set a savepoint
 sandbox             a transaction that is never committed, for tests

@@ -20,6 +20,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from ..calls.write_recognition import code_of
 from .fractions import is_fraction, is_in_division, reject_integer_division, report_truncation
+from .psycopg_values import as_psycopg_stores, may_send_infinity, with_finite_dates
 
 _log = logging.getLogger(__name__)
 
@@ -28,7 +29,6 @@ _NEVER_CHANGED: Final = frozenset({str, bytes, bool, type(None)})
 _REAL_HOLDS_UP_TO: Final = 10**6
 """PostgreSQL keeps six digits when it converts a `real` to `numeric`."""
 _INTEGERS: Final = ("int2", "int4", "int8")
-_NUMERICS: Final = ("numeric", "numeric[]")
 _QUERY_SHOWN: Final = 200
 _PLAIN_WRITE: Final = re.compile(r"\s*(?:insert|update|delete)\b", re.IGNORECASE)
 
@@ -98,32 +98,23 @@ class ParameterChecks:
             reject_integer_division(divided[0])
         return current != expected
 
-    async def as_psycopg_sends(self, connection: Any, query: str, rows: Sequence[Any]) -> Sequence[Any]:
-        """Returns `rows` converted by `with_decimals`. Raises `ValueError` if asyncpg would truncate a fraction."""
+    async def as_psycopg_sends(self, connection: Any, query: str, rows: Sequence[Any]) -> tuple[str, Sequence[Any]]:
+        """Returns the query and the rows to send instead. Raises `ValueError` if asyncpg would truncate a fraction."""
 
-        async def converted() -> Sequence[Any]:
+        async def converted() -> tuple[str, Sequence[Any]]:
             types = parameter_types(await connection._prepare(query, use_cache=True))  # noqa: SLF001
-            return [with_decimals(row, types) for row in rows]
+            zone = session_zone(connection)
+            to_send = [as_psycopg_stores(row, types, zone) for row in rows]
+            return with_finite_dates(query, types) if may_send_infinity(to_send) else query, to_send
 
-        to_send = await converted()
+        query_to_send, to_send = await converted()
         is_outdated = await self.check(connection, query, to_send, strict=True)
-        return await converted() if is_outdated else to_send
+        return await converted() if is_outdated else (query_to_send, to_send)
 
 
-def with_decimals(row: Any, types: Mapping[int, str]) -> Any:
-    """Replaces each float in a `numeric` parameter with its first 15 digits, as PostgreSQL does for psycopg.
-
-    asyncpg would send the float's exact binary value. That is 2.67499... for 2.675, which a column rounds to 2.67.
-    """
-    if not isinstance(row, list | tuple):
-        return row
-    return [_decimal(value) if types.get(number) in _NUMERICS else value for number, value in enumerate(row, 1)]
-
-
-def _decimal(value: Any) -> Any:
-    if isinstance(value, list | tuple):
-        return [_decimal(item) for item in value]
-    return Decimal(f"{float(value):.15g}") if isinstance(value, float) else value
+def session_zone(connection: Any) -> tzinfo | None:
+    """The time zone of the connection's session, or None if Python does not know it."""
+    return _zone_named(connection.get_settings().TimeZone)
 
 
 def parameter_types(prepared: Any) -> dict[int, str]:
@@ -192,10 +183,10 @@ def _depends_on_the_zone(value: Any, zone: str) -> bool:
     if not isinstance(value, date) or not MINYEAR < value.year < MAXYEAR:
         return False
     moment = value if isinstance(value, datetime) else datetime.combine(value, time())
-    if moment.tzinfo is not None or (session_zone := _zone_named(zone)) is None:
+    if moment.tzinfo is not None or (known_zone := _zone_named(zone)) is None:
         return False
     moment = datetime.combine(moment.date(), moment.time())  # a subclass may not support `astimezone`
-    return moment.astimezone().utcoffset() != session_zone.utcoffset(moment)
+    return moment.astimezone().utcoffset() != known_zone.utcoffset(moment)
 
 
 @lru_cache(maxsize=64)

@@ -1,6 +1,6 @@
 """Makes a synchronous session on asyncpg give the same results as a session on psycopg.
 
-Such a session's code was probably written for psycopg. The parameter values are adapted in `postgres.parameters`.
+Such a session's code was probably written for psycopg. Values are converted in `postgres.psycopg_values`.
 """
 
 from collections.abc import Sequence

@@ -22,7 +22,8 @@ from ..calls.caught_errors import WatchedStatement
 from ..calls.rollbacks import RollbackGuard
 from ..calls.write_recognition import Effect, effect_of, effect_with_result
 from ..operations import Refuse
-from ..postgres.parameters import parameter_types, with_decimals
+from ..postgres.parameters import parameter_types, session_zone
+from ..postgres.psycopg_values import PsycopgResults, as_psycopg_stores, may_send_infinity, with_finite_dates
 from .branch_session import BranchSession
 from .factories import make_async_session, needs_final_commit
 from .json_values import CodecDecoder, ColumnDecoder, decoding_json
@@ -34,7 +35,7 @@ _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE RE
 
 _INSERT: Final = re.compile(r"\s*INSERT\b", re.IGNORECASE)
 
-_Decoder: TypeAlias = ColumnDecoder | CodecDecoder
+_Decoder: TypeAlias = ColumnDecoder | CodecDecoder | PsycopgResults
 
 _lent: ContextVar[Any] = ContextVar("outlast_lent")
 """The object that the engine receives when it opens a connection."""
@@ -154,7 +155,8 @@ class AsyncpgConnection:
         self.block.guard.enter()
         if self.imitates_psycopg:
             with self._branch.watch(query, (rows,)):
-                rows = await self._branch.parameters.as_psycopg_sends(self._branch.driver_connection(), query, rows)
+                connection = self._branch.driver_connection()
+                query, rows = await self._branch.parameters.as_psycopg_sends(connection, query, rows)
             if not _INSERT.match(query):  # counting is slow, and the ORM does not need the count of an INSERT
                 from .like_psycopg import execute_counting_rows
 
@@ -167,12 +169,18 @@ class AsyncpgConnection:
         if (nested := NESTED.fullmatch(query)) is not None:
             return _NestedStatement(self.block, nested[1], nested[2])
         self.block.guard.enter()
-        prepare = partial(decoding_json, self._connection, partial(self._branch.prepare, query, name=name))
-        first = await prepare()
+
+        async def prepare(sql: str, name: str | None) -> _Decoder:
+            prepared = await decoding_json(self._connection, partial(self._branch.prepare, sql, name=name))
+            return PsycopgResults(prepared) if self.imitates_psycopg else prepared
+
+        first = await prepare(query, name)
         expected = parameter_types(first)
 
         def converted(arguments: Sequence[Any]) -> Sequence[Any]:
-            return with_decimals(arguments, expected) if self.imitates_psycopg else arguments
+            if not self.imitates_psycopg:
+                return arguments
+            return cast("Sequence[Any]", as_psycopg_stores(arguments, expected, session_zone(self._connection)))
 
         async def checked(prepared: _Decoder, arguments: Sequence[Any]) -> tuple[_Decoder, Sequence[Any]]:
             nonlocal expected
@@ -181,9 +189,11 @@ class AsyncpgConnection:
                 connection, query, [to_send], expected=expected, strict=self.imitates_psycopg
             )
             if is_outdated:
-                prepared = await prepare()
+                prepared = await prepare(query, name)
                 expected = parameter_types(prepared)
                 to_send = converted(arguments)
+            if self.imitates_psycopg and may_send_infinity([to_send]) and prepared.get_query() == query:
+                prepared = await prepare(with_finite_dates(query, expected), None)
             return prepared, to_send
 
         return _GuardedStatement(first, self.block.guard, effect_of(query), checked, partial(self._branch.watch, query))
