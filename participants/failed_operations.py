@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
-from outlast.coordinator.protocol.causes import EXCEPTION_LENGTH, one_line
+from outlast.coordinator.protocol.causes import EXCEPTION_LENGTH, OPERATION_FAILED, one_line, reports
 
 from .manager import BranchId
 
@@ -32,8 +32,8 @@ class ExceptionSummary(NamedTuple):
         return one_line(f"{self.kind}: {self.message}" if with_message and self.message else self.kind)
 
 
-_exceptions: Final[dict[tuple[BranchId, bool], ExceptionSummary]] = {}
-"""By branch, and by whether the exception is from a compensation."""
+_exceptions: Final[dict[tuple[BranchId, bool], tuple[ExceptionSummary, str]]] = {}
+"""Each exception and the reason that it has caused, by branch and by whether the exception is from a compensation."""
 _compensating: Final[set[BranchId]] = set()
 _lock: Final = threading.Lock()
 """SQLite's operations run in other threads than the server."""
@@ -67,12 +67,12 @@ def is_compensating(key: BranchId) -> bool:
     return key in _compensating
 
 
-def remember(key: BranchId, error: BaseException) -> None:
-    """Records `error` as the branch's latest exception."""
+def remember(key: BranchId, error: BaseException, reason: str = OPERATION_FAILED) -> None:
+    """Records `error` as the branch's latest exception. `reason` is what the participant reports for it."""
     entry, summary = (key, is_compensating(key)), summarize(error)
     with _lock:
         _exceptions.pop(entry, None)
-        _exceptions[entry] = summary
+        _exceptions[entry] = summary, reason
         if len(_exceptions) > REMEMBERED_LIMIT:
             del _exceptions[next(iter(_exceptions))]
 
@@ -83,8 +83,16 @@ def forget(key: BranchId) -> None:
         _exceptions.pop((key, is_compensating(key)), None)
 
 
-def described(key: BranchId, *, with_message: bool, of_compensation: bool = False) -> str | None:
-    """Returns the class of the branch's latest exception, and optionally its message. None if there is none."""
+def described(
+    key: BranchId, *, with_message: bool, of_compensation: bool = False, reason: str | None = None
+) -> str | None:
+    """Returns the class of the branch's latest exception, and optionally its message. None if there is none.
+
+    reason: if given, an exception that has caused a different reason does not count.
+    """
     with _lock:
         found = _exceptions.get((key, of_compensation))
-    return None if found is None else found.text(with_message=with_message)
+    if found is None:
+        return None
+    summary, caused = found
+    return summary.text(with_message=with_message) if reason is None or reports(reason, caused) else None

@@ -318,11 +318,12 @@ def _wanted(where: str, blocker: Mapping[str, Any], cluster: str | None) -> Find
         code="lock_wanted",
         where=where,
         what=(
-            f"a lock is held by {blocker['held_by']}: {blocker['waiting']} branches are waiting for it, and "
-            f"{blocker['refused']} were refused recently"
+            f"a lock {'is' if blocker['waiting'] else 'is or was recently'} held by {blocker['held_by']}; "
+            f"branches waiting for it: {blocker['waiting']}, refused recently: {blocker['refused']}"
         ),
         todo=(
-            "find the lock holder in the participant's database, and end it there"
+            "find out in the participant's database whether the lock is still held, and why. Let a migration finish, "
+            "but end a forgotten transaction"
             if gid is None
             else f"see what the holder is waiting for: outlast tx show {gid}{there}"
         ),

@@ -209,7 +209,7 @@ class Relay:
     def _no_leader(self, distrust: str) -> NoLeader:
         """distrust: the clause that reports a rejected certificate, or an empty string."""
         missing = {peer.id for peer in self._config.nodes} - self._log.reachable() - {self._config.node}
-        why = f"; not connected: {', '.join(sorted(missing))}" if missing else ""
+        why = f"; {self._config.node} is not connected to {', '.join(sorted(missing))}" if missing else ""
         if missing and self._config.node in self._log.joining():
             why += ". A new cluster starts only when all its nodes are running"
         return NoLeader(

@@ -16,6 +16,9 @@ LOCKED: Final = "locked"
 CONNECTION_LOST: Final = "connection_lost"
 """The reason for a lost database connection, and for an `OSError` that an operation has raised itself."""
 
+TOO_SLOW: Final = "too_slow"
+"""The reason for an exceeded time limit, and for a `TimeoutError` that an operation has raised itself."""
+
 COMPENSATION_FAILED: Final = "compensation_failed"
 """Begins the reason for retrying a step that has refused, but cannot report that until it has been compensated."""
 
@@ -69,15 +72,16 @@ def is_compensation_failure(reason: str | None) -> bool:
 
 def is_unhandled_exception(reason: str | None) -> bool:
     """Whether `reason` reports an unhandled exception, either in an operation or in the compensation of a refusal."""
-    return _reports(reason, OPERATION_FAILED)
+    return reports(reason, OPERATION_FAILED)
 
 
 def may_have_exception(reason: str | None) -> bool:
     """Whether a participant can name an exception along with `reason`."""
-    return is_unhandled_exception(reason) or _reports(reason, CONNECTION_LOST)
+    return is_unhandled_exception(reason) or reports(reason, CONNECTION_LOST) or reports(reason, TOO_SLOW)
 
 
-def _reports(reason: str | None, failure: str) -> bool:
+def reports(reason: str | None, failure: str) -> bool:
+    """Whether `reason` is `failure`, or says that the compensation of a refused step has failed with `failure`."""
     if reason is not None and is_compensation_failure(reason):
         return reason.endswith(f"({failure})")
     return reason == failure

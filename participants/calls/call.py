@@ -39,6 +39,11 @@ from functools import cache
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
+from outlast.coordinator.protocol.causes import TOO_SLOW
+
+from ..failed_operations import remember
+from ..manager import BranchId
+from ..tracebacks import log_exception
 from .caught_errors import report_caught_errors
 from .dropped import UNSENT_CALL
 from .early_failures import report_early_failures, watch_for_failure
@@ -123,14 +128,18 @@ class Call(NamedTuple):
         watch_dropped_generators()
         call = self._begin(branch)
         call.task = asyncio.current_task()
+        now_s = asyncio.get_running_loop().time
+        deadline_s = now_s() + within_s
         try:
-            deadline_s = asyncio.get_running_loop().time() + within_s
             async with asyncio.timeout_at(deadline_s):
                 with self._watch_refusals(call):
                     value = await self._completed(call, deadline_s)
         except Exception as error:  # noqa: BLE001
+            is_early = now_s() < deadline_s - _CLOCK_RESOLUTION_S
             await _cancel_statement(call)
             _raise_mistake(call, error)
+            if is_early and isinstance(cause := _driver_error(error), TimeoutError):
+                _report_own_timeout(call, cause)
             raise _driver_error(error)  # noqa: B904  # it may have a cause of its own
         return _returned(self, call, value)
 
@@ -216,6 +225,14 @@ def _follow(task: asyncio.Task[Any]) -> None:
     call = current_call.get()
     if call is not None and not call.over:
         watch_for_failure(call, task, has_branch=follow_task(call, task))
+
+
+def _report_own_timeout(call: RunningCall, error: TimeoutError) -> None:
+    """Names a `TimeoutError` from the function's own code, because its reason alone suggests Outlast's time limit."""
+    branch: Any = call.branch
+    key = BranchId(branch.gid, branch.branch)
+    remember(key, error, TOO_SLOW)
+    log_exception(_log, "%s raised TimeoutError before Outlast's time limit", key, error)
 
 
 def _driver_error(error: BaseException) -> BaseException:

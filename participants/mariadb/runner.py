@@ -15,6 +15,8 @@ from typing import Protocol, TypeVar
 
 import asyncmy.errors
 
+from outlast.coordinator.protocol.causes import CONNECTION_LOST
+
 from ..blockers import NoLock
 from ..failed_operations import forget, remember
 from ..lost_tables import table_missing
@@ -210,7 +212,7 @@ class Runner:
                 )
                 raise operation_failed(branch.failure, key)
             if session.closed:
-                raise Refuse("connection_lost", retryable=True)
+                raise Refuse(CONNECTION_LOST, retryable=True)
             await branch.require_no_rollback()
             if branch.calls:
                 await session.select_own_database()
@@ -226,7 +228,7 @@ class Runner:
             raise Refuse("too_slow", retryable=True) from error
         except (Exception, SystemExit) as error:  # an operation may only fail its own branch
             if branch.failure is None and is_loss(error):  # a connection that the operation opened itself
-                remember(key, error)
+                remember(key, error, CONNECTION_LOST)
                 log_exception(_log, "%s failed with an error that can be retried", key, error)
             # The statement's original error is more informative than the exception that the operation turned it into.
             raise operation_failed(branch.failure or error, key) from error
@@ -244,7 +246,7 @@ def operation_failed(error: BaseException, key: BranchId) -> Refuse | Unavailabl
     if isinstance(error, Refuse):
         return error
     if is_loss(error):
-        return Refuse("connection_lost", retryable=True)
+        return Refuse(CONNECTION_LOST, retryable=True)
     if lacks_own_table(error):
         return table_missing(said(error))
     if code_of(error) in NAMES_ITS_OBJECT:

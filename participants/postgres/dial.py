@@ -229,7 +229,8 @@ class Dialer:
         except (asyncpg.PostgresError, OSError) as error:
             if getattr(error, "sqlstate", None) in (_NO_SUCH_SETTING, _BAD_VALUE):
                 raise Misconfigured(f"PostgreSQL rejected a parameter of the DSN: {error}") from None
-            raise unreachable(f"PostgreSQL cannot be reached: {said(error)}") from error
+            where = "" if self.has_several_hosts else f" at {host}"  # `_first` names each host itself
+            raise unreachable(f"PostgreSQL cannot be reached{where}: {said(error)}") from error
         except (ValueError, asyncpg.InterfaceError) as error:
             # The DSN is well-formed, so the driver's message quotes no password.
             raise Misconfigured(f"the DSN cannot be used: {error}") from None

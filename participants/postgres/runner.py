@@ -19,6 +19,8 @@ from typing import Any, Final, TypeVar
 
 import asyncpg
 
+from outlast.coordinator.protocol.causes import CONNECTION_LOST
+
 from ..failed_operations import forget, remember
 from ..lost_tables import table_missing
 from ..manager import BranchId, Unavailable
@@ -153,7 +155,7 @@ class Runner:
                 tag = await connection.execute(begin)
             except asyncpg.InvalidSQLStatementNameError as error:
                 connection.terminate()  # an earlier operation has deallocated our statements
-                raise Refuse("connection_lost", retryable=True) from error
+                raise Refuse(CONNECTION_LOST, retryable=True) from error
             if tag.endswith(" 0"):
                 raise KeyTaken
             try:
@@ -175,7 +177,7 @@ class Runner:
             if _is_lost(connection, error):
                 _log.warning("%s lost its database connection: %s", about, said(error))
                 connection.terminate()
-                raise Refuse("connection_lost", retryable=True) from error
+                raise Refuse(CONNECTION_LOST, retryable=True) from error
             if isinstance(error, asyncpg.InvalidCachedStatementError):
                 connection.terminate()  # its other cached statements may be invalid too
                 raise Refuse("schema_changed", retryable=True) from error
@@ -188,12 +190,12 @@ class Runner:
                 await self._require_own(connection, session, about)
                 raise refusal_of(error, key) from error
             if not connection.is_closed():  # the operation has lost another connection, or has misused this one
-                remember(key, error)
+                remember(key, error, CONNECTION_LOST)
                 log_exception(_log, "%s failed with an error that can be retried", key, error)
             else:
                 _log.warning("%s lost its database connection: %s", about, said(error.__cause__ or error))
             connection.terminate()
-            raise Refuse("connection_lost", retryable=True) from error
+            raise Refuse(CONNECTION_LOST, retryable=True) from error
         except KeyTaken:
             raise
         except Refuse:
@@ -235,7 +237,7 @@ class Runner:
         Also raises `Refuse` if the operation has silently lost the connection, in which case its work is rolled back.
         """
         if connection.is_closed():
-            raise Refuse("connection_lost", retryable=True)
+            raise Refuse(CONNECTION_LOST, retryable=True)
         if connection.is_in_transaction():
             if connection.get_settings().application_name == session:
                 return
@@ -246,7 +248,7 @@ class Runner:
             except (*LOST, asyncpg.PostgresError) as error:
                 _log.info("a connection was lost during the operation of %s: %s", about, said(error))
                 connection.terminate()
-                raise Refuse("connection_lost", retryable=True) from error
+                raise Refuse(CONNECTION_LOST, retryable=True) from error
         connection.terminate()
         _log.error(
             "ALARM: the operation of %s ended the transaction in its database. Its changes from both before and "
@@ -275,6 +277,9 @@ def named(key: BranchId) -> str:
 def _operation_failed(error: Any, key: BranchId) -> Refuse | Unavailable:
     if lacks_own_table(error):
         return table_missing(said(error))  # not the operation's fault
+    if error.sqlstate == NOT_NULL_VIOLATION:
+        # The reason names only the column. The error's detail is left out, because it shows the whole row.
+        _log.info("a statement in branch %s of %s failed: %s", key.branch, key.gid, error.message)
     return refusal(error) or refusal_of(error, key)
 
 

@@ -263,7 +263,7 @@ class PreparedManager:
             try:
                 await self._save_horizons()
             except Unavailable as error:
-                _log.warning("could not save the pruning floor, so some records will be kept longer: %s", error)
+                _log.warning("could not record which transactions have ended, so old records stay longer: %s", error)
         await self._hooks.close()
         await self.database.close()
 

@@ -388,7 +388,7 @@ class Intake:
         if now < self._say_again_at:
             self._unsaid += 1
             return
-        more = f"; {self._unsaid} more batches failed since this was last logged" if self._unsaid else ""
+        more = f"; further failed batches since this was last logged: {self._unsaid}" if self._unsaid else ""
         _log.error("a batch of requests has an unknown outcome (batch size: %d): %s%s", messages, error, more)
         self._say_again_at, self._unsaid = now + _SAY_AGAIN_S, 0
 
@@ -435,9 +435,10 @@ def _is_late_failure(outcome: Outcome, answer: Pending) -> bool:
 def _log_missing_record(message: Request, answer: Contradicted) -> None:
     if isinstance(message, Undo | Abort) and answer.state == "unknown":
         _log.error(
-            "ALARM: branch %s of %s cannot be %s: this participant acknowledged it and has no record of it. Were"
-            " Outlast's tables dropped, emptied or restored from a backup, or did the database fail over? For a"
-            " PerBranchManager, was its record file lost or moved? See `outlast help TROUBLESHOOTING`",
+            "ALARM: branch %s of %s cannot be %s: this participant acknowledged it and has no record of it. Check"
+            " that the participant still uses the same database or record file. Otherwise, Outlast's tables may have"
+            " been dropped, emptied or restored from a backup, or the database may have failed over. See"
+            " `outlast help TROUBLESHOOTING`",
             message.branch,
             message.gid,
             "compensated" if isinstance(message, Undo) else "cancelled",

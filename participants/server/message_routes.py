@@ -160,7 +160,9 @@ class Messages:
         status, body = answer_to_wire(asked.envelope.message, answer)
         if may_have_exception(reason := body.get("reason")):
             of_compensation = type(asked.envelope.message) is Undo or is_compensation_failure(reason)
-            exception = described(key, with_message=self._settings.exception_messages, of_compensation=of_compensation)
+            exception = described(
+                key, with_message=self._settings.exception_messages, of_compensation=of_compensation, reason=reason
+            )
             if exception is not None:
                 body["exception"] = exception
         return status, body

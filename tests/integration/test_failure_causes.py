@@ -148,6 +148,27 @@ async def test_an_operations_own_os_error_is_named_whatever_its_reason(node, sea
 
 
 @pytest.mark.parametrize("databases", ["postgres", "mariadb"], indirect=True)
+async def test_an_operations_own_timeout_is_named_unlike_the_time_limit(seats, caplog):
+    operations = Operations()
+
+    @operations.operation("ask")
+    def ask(branch) -> None:
+        raise TimeoutError("the tax service did not respond")
+
+    @operations.operation("wait")
+    async def wait(branch) -> None:
+        await asyncio.Event().wait()
+
+    async with seats(operations) as client:
+        slow = await client.submit([Branch("seats", {"op": "wait"})], timeout_s=0.5, wait="ended")
+        assert (slow.aborted, slow.branches[0].exception) == (True, None)
+        assert "TimeoutError" not in caplog.text
+        txn = await client.submit([Branch("seats", {"op": "ask"})], timeout_s=60)
+    assert [(each.reason, each.exception) for each in txn.branches] == [("too_slow", "TimeoutError")]
+    assert "TimeoutError: the tax service did not respond" in caplog.text
+
+
+@pytest.mark.parametrize("databases", ["postgres", "mariadb"], indirect=True)
 async def test_a_lost_connection_is_not_blamed_on_an_earlier_attempts_exception(node, seats, database):
     operations, is_connection_lost = Operations(), asyncio.Event()
 

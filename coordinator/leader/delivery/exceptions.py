@@ -1,4 +1,4 @@
-"""Remembers the exceptions that participants report with `operation_failed` or `connection_lost`.
+"""Remembers the exceptions that participants report for their failed operations.
 
 This is soft state. An exception's message may hold secrets, so it is never written to the log or to a backup.
 """

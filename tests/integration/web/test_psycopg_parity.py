@@ -1,11 +1,11 @@
 """Code that was written for a synchronous session on psycopg gives the same result in `branch.session()`."""
 
 import json
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import pytest
-from sqlalchemy import ARRAY, Numeric, create_engine, delete, insert, select, text, update
+from sqlalchemy import ARRAY, REAL, Numeric, create_engine, delete, insert, select, text, update
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.orm.exc import StaleDataError
@@ -30,6 +30,8 @@ class Seat(Base):
     price = mapped_column(Numeric(10, 2))
     fees = mapped_column(ARRAY(Numeric(10, 2)))
     sold_at: Mapped[datetime | None]
+    valid_until: Mapped[date | None]
+    rate = mapped_column(REAL)
 
 
 def seats(session, count=3):
@@ -146,7 +148,71 @@ def failed_batch_in_a_savepoint(session):
     return list(session.scalars(select(Seat.id)))
 
 
+def real_as_a_factor(session):
+    session.add(Seat(id=1, rate=0.7))
+    rates = session.scalar(text("SELECT ARRAY[[0.1, NULL], [3.4028235e38, 1234567.9]]::real[]"))
+    return [int(100_000 * session.scalar(select(Seat.rate))), rates]
+
+
+def round_numbers_as_text(session):
+    row = session.execute(text("SELECT sum(100000::bigint), 'NaN'::numeric, NULL::numeric, 1.50, '{}'::json")).one()
+    return [str(value) for value in row]
+
+
+def moment_in_a_date_column(session):
+    session.execute(text("SET LOCAL TimeZone TO 'UTC'"))
+    session.add(Seat(id=1, valid_until=datetime.fromisoformat("2026-05-31T23:30-05:00")))
+    return str(session.scalar(select(Seat.valid_until)))
+
+
+def stored_dates(session):
+    return list(session.scalars(text("SELECT concat(valid_until, '|', sold_at) FROM parity_seat ORDER BY id")))
+
+
+def extreme_dates_in_one_statement_after_another(session):
+    values = [(date(2026, 5, 5), None), (date.max, datetime.max), (None, datetime.min)]  # noqa: DTZ901
+    for number, (day, moment) in enumerate(values):
+        session.execute(insert(Seat).values(id=number, valid_until=day, sold_at=moment))
+    return stored_dates(session)
+
+
+def extreme_dates_in_several_rows(session):
+    rows = [Seat(id=1, valid_until=date.max), Seat(id=2, valid_until=date.min)]
+    session.add_all(rows)
+    session.flush()
+    inserted = stored_dates(session)
+    rows[0].valid_until, rows[1].valid_until = date(2026, 5, 5), date.max
+    session.flush()
+    return inserted + stored_dates(session)
+
+
+def extreme_date_in_a_comparison(session):
+    session.execute(text("INSERT INTO parity_seat (id, owner, valid_until) VALUES (1, '$1', '9999-12-31')"))
+    query = text("SELECT id FROM parity_seat WHERE owner = '$1' /* it's $1 */ AND valid_until = :day")
+    return [
+        session.scalar(query, {"day": date.max}),
+        session.scalar(select(Seat.id).where(Seat.valid_until.in_([date.min, date.max]))),
+    ]
+
+
+def last_moment_with_a_time_zone(session):
+    session.execute(text("SET LOCAL TimeZone TO 'America/Chicago'"))
+    query = text("SELECT CAST(CAST(:at AS timestamptz) AS text)")
+    return session.scalar(query, {"at": datetime.max.replace(tzinfo=UTC)})
+
+
 PROGRAMS = {
+    last_moment_with_a_time_zone: "9999-12-31 17:59:59.999999-06",
+    real_as_a_factor: [70_000, [[0.1, None], [3.4028235e38, 1234567.9]]],
+    round_numbers_as_text: ["100000", "NaN", "None", "1.50", "{}"],
+    moment_in_a_date_column: "2026-06-01",
+    extreme_dates_in_one_statement_after_another: [
+        "2026-05-05|",
+        "9999-12-31|9999-12-31 23:59:59.999999",
+        "|0001-01-01 00:00:00",
+    ],
+    extreme_dates_in_several_rows: ["9999-12-31|", "0001-01-01|", "2026-05-05|", "9999-12-31|"],
+    extreme_date_in_a_comparison: [1, 1],
     computed_float: ["3.05"],
     factor_with_more_digits_than_the_column: ["1075.00"],
     comparison_with_more_digits_than_the_column: 0,
@@ -206,6 +272,14 @@ async def test_the_result_is_the_same_as_with_psycopg(bench, engine, program, ca
 async def test_values_that_only_psycopg_accepts_fail_the_operation(bench, values):
     answer = await answer_to(bench, lambda session: session.add(Seat(id=1, **values)))
     assert answer.reason == "operation_failed"
+
+
+async def test_a_missing_value_is_explained_without_the_rest_of_its_row(bench, engine, caplog):
+    caplog.set_level("INFO")
+    statement = text("INSERT INTO parity_seat (owner, id) VALUES ('secret', NULL)")
+    assert (await answer_to(bench, lambda session: session.execute(statement))).reason == "constraint: id"
+    assert 'column "id" of relation "parity_seat" violates not-null constraint' in caplog.text
+    assert "secret" not in caplog.text
 
 
 @pytest.mark.usefixtures("engine")

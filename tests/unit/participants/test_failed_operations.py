@@ -94,3 +94,9 @@ def test_a_retry_that_fails_in_the_same_way_is_logged_in_one_line(caplog, monkey
     assert logs_traceback(BranchId("failing-1-2", "b"), "one")
     monkeypatch.setattr(tracebacks, "REPEAT_S", 0.0)
     assert logs_traceback(KEY, "one")
+
+
+def test_an_exception_explains_only_the_reason_that_it_has_caused():
+    remember(KEY, KeyError())
+    assert described(KEY, with_message=False, reason="operation_failed") == "KeyError"
+    assert described(KEY, with_message=False, reason="too_slow") is None

@@ -643,7 +643,7 @@ def test_participant_findings_and_an_unresponsive_participant():
     assert {each.code for each in wanted.findings} == {"lock_wanted"}
     assert [each.severity for each in wanted.sorted()] == [Severity.CRITICAL, Severity.WARNING, Severity.WARNING]
     assert wanted.findings[1].todo.endswith("outlast tx show shop-2-1-7 --url URL (a node of shop-2)")
-    assert "3 branches are waiting for it, and 14 were refused recently" in wanted.sorted()[0].what
+    assert "branches waiting for it: 3, refused recently: 14" in wanted.sorted()[0].what
     assert f"outlast tx show {GID}" in wanted.sorted()[0].todo
     unsent = Report()
     row = {"topic": "order.placed", "since": 905.0, "heard": False, "trouble": None}

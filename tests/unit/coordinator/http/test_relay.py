@@ -272,7 +272,7 @@ async def test_abandoning_a_request_at_its_timeout_leaves_no_unretrieved_excepti
 async def test_the_no_leader_error_names_the_missing_nodes(follower: RunningNode, replicas: Replicas) -> None:
     replicas.lead(None)
     reply = await follower.call("POST", "/v1/transactions", BODY)
-    assert "no leader, or this node cannot reach it; not connected: n2, n3. This" in reply.json["detail"]
+    assert "no leader, or this node cannot reach it; n1 is not connected to n2, n3. This" in reply.json["detail"]
     replicas.logs["n1"].joiners = frozenset({"n1"})
     reply = await follower.call("POST", "/v1/transactions", BODY)
     assert "n2, n3. A new cluster starts only when all its nodes are running" in reply.json["detail"]

@@ -570,12 +570,12 @@ async def test_errors_of_an_unavailable_manager_are_logged_once_and_then_counted
     manager.failing = Unavailable("the disk is full")
     async with serving(manager) as caller:
         async with asyncio.timeout(DEADLINE_S):
-            while "more batches" not in caplog.text:
+            while "further failed batches" not in caplog.text:
                 assert (await caller.post("/prepare", GOOD))[0] == 503
                 batches += 1
     *first, last = (record.getMessage() for record in caplog.records if record.levelno == logging.ERROR)
     assert set(first) == {"a batch of requests has an unknown outcome (batch size: 1): the disk is full"}
-    assert last == f"{first[0]}; {batches - len(first) - 1} more batches failed since this was last logged"
+    assert last == f"{first[0]}; further failed batches since this was last logged: {batches - len(first) - 1}"
 
 
 async def test_a_manager_that_loses_answers_is_detected(caplog):
