@@ -232,7 +232,7 @@ def _report_own_timeout(call: RunningCall, error: TimeoutError) -> None:
     branch: Any = call.branch
     key = BranchId(branch.gid, branch.branch)
     remember(key, error, TOO_SLOW)
-    log_exception(_log, "%s raised TimeoutError before Outlast's time limit", key, error)
+    log_exception(_log, "%s raised TimeoutError, although work_within_s was not exceeded", key, error)
 
 
 def _driver_error(error: BaseException) -> BaseException:

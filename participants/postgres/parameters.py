@@ -10,7 +10,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import MAXYEAR, MINYEAR, UTC, date, datetime, time, tzinfo
+from datetime import MAXYEAR, MINYEAR, UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from fractions import Fraction
 from functools import lru_cache
@@ -31,6 +31,10 @@ _REAL_HOLDS_UP_TO: Final = 10**6
 _INTEGERS: Final = ("int2", "int4", "int8")
 _QUERY_SHOWN: Final = 200
 _PLAIN_WRITE: Final = re.compile(r"\s*(?:insert|update|delete)\b", re.IGNORECASE)
+_FIXED_OFFSET: Final = re.compile(
+    r"(?:<[^>]*>|[A-Z]*)(?P<sign>[+-]?)(?P<hours>[01]?\d)(?::(?P<minutes>[0-5]\d))?", re.IGNORECASE
+)
+"""A POSIX time zone, in which positive offsets are west of Greenwich. `TIME ZONE -8` shows as `<-08>+08`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,13 +195,16 @@ def _depends_on_the_zone(value: Any, zone: str) -> bool:
 
 @lru_cache(maxsize=64)
 def _zone_named(name: str) -> tzinfo | None:
-    """None if Python does not know the zone, as with PostgreSQL's numeric offsets."""
+    """None if Python does not know the zone."""
     if name in ("UTC", "Etc/UTC", "GMT"):
         return UTC  # a minimal system has no time zone database
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError):
-        return None
+        if (fixed := _FIXED_OFFSET.fullmatch(name)) is None:
+            return None
+        offset = timedelta(hours=int(fixed["hours"]), minutes=int(fixed["minutes"] or 0))
+        return timezone(offset if fixed["sign"] == "-" else -offset)
 
 
 _CONVERSIONS: Final = {

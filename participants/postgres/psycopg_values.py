@@ -7,8 +7,9 @@ would also change the results of `branch.fetch`.
 import re
 from array import array
 from collections.abc import Callable, Mapping, Sequence
-from datetime import MAXYEAR, MINYEAR, date, datetime, tzinfo
+from datetime import MAXYEAR, MINYEAR, date, datetime, time, timedelta, tzinfo
 from decimal import Decimal
+from functools import partial
 from typing import Any, Final
 
 from ..calls.write_recognition import NOT_CODE
@@ -39,9 +40,31 @@ def as_psycopg_stores(row: Any, types: Mapping[int, str], zone: tzinfo | None) -
 def _parameter(value: Any, kind: str | None, zone: tzinfo | None) -> Any:
     if kind in _NUMERICS:
         return _each(_decimal, value)
-    if kind == "date" and zone is not None and isinstance(value, datetime) and value.tzinfo is not None:
-        return value.astimezone(zone)  # asyncpg would take the day in the value's own time zone
+    if kind == "date":
+        return _in_zone(value, zone)  # asyncpg would take the day in the value's own time zone
+    if kind == "timestamptz":
+        return _with_zone(value, zone)  # asyncpg would assume the time zone of this process
     return value
+
+
+def _in_zone(value: Any, zone: tzinfo | None) -> Any:
+    """Converts a `datetime` that has a time zone to `zone`."""
+    if zone is None or not isinstance(value, datetime) or value.tzinfo is None:
+        return value
+    try:
+        return value.astimezone(zone)
+    except OverflowError:  # Python has no year 10000
+        return value
+
+
+def _with_zone(value: Any, zone: tzinfo | None) -> Any:
+    """Interprets a `date` or a naive `datetime` in `zone`."""
+    if zone is None or not isinstance(value, date) or getattr(value, "tzinfo", None) is not None:
+        return value
+    moment = value if isinstance(value, datetime) else datetime.combine(value, time())
+    # When the clocks change, PostgreSQL gives a repeated or skipped time the smaller of its two offsets.
+    candidates = (moment.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
+    return min(candidates, key=lambda each: each.utcoffset() or timedelta())
 
 
 def _decimal(value: Any) -> Any:
@@ -85,26 +108,39 @@ class PsycopgResults:
 
     Create it right after preparing the statement. asyncpg cannot describe the columns once it has dropped a type from
     its cache.
+
+    zone: returns the session's current time zone, if Python knows it.
     """
 
-    def __init__(self, prepared: Any) -> None:
-        self._prepared = prepared
-        kinds = (column.type.name.removesuffix("[]") for column in prepared.get_attributes())
-        self._readers = {index: _READERS[kind] for index, kind in enumerate(kinds) if kind in _READERS}
+    def __init__(self, prepared: Any, zone: Callable[[], tzinfo | None]) -> None:
+        self._prepared, self._zone = prepared, zone
+        self._kinds = [column.type.name.removesuffix("[]") for column in prepared.get_attributes()]
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._prepared, name)
 
+    def get_statusmsg(self) -> str | None:
+        """Reports a `MERGE` as an `UPDATE`, because SQLAlchemy does not read a `rowcount` from the former."""
+        tag: str | None = self._prepared.get_statusmsg()
+        return tag and tag.replace("MERGE", "UPDATE")
+
     async def fetch(self, *arguments: Any) -> Any:
         """Returns all rows."""
         rows = await self._prepared.fetch(*arguments)
-        return [self._converted(row) for row in rows] if self._readers else rows
+        by_kind: dict[str, Callable[[Any], Any]] = {
+            "float4": _shortest_real,
+            "numeric": _without_exponent,
+            "timestamptz": partial(_in_zone, zone=self._zone()),  # asyncpg always returns UTC
+        }
+        readers = {index: by_kind[kind] for index, kind in enumerate(self._kinds) if kind in by_kind}
+        return [_converted(row, readers) for row in rows] if readers else rows
 
-    def _converted(self, row: Any) -> tuple[Any, ...]:
-        values = list(row)
-        for index, reader in self._readers.items():
-            values[index] = _each(reader, values[index])
-        return tuple(values)
+
+def _converted(row: Any, readers: Mapping[int, Callable[[Any], Any]]) -> tuple[Any, ...]:
+    values = list(row)
+    for index, reader in readers.items():
+        values[index] = _each(reader, values[index])
+    return tuple(values)
 
 
 def _shortest_real(value: Any) -> Any:
@@ -120,9 +156,6 @@ def _shortest_real(value: Any) -> Any:
 def _without_exponent(value: Any) -> Any:
     """Returns `Decimal("100000")` for asyncpg's `Decimal("1.0E+5")`, which is equal, but prints differently."""
     return Decimal(f"{value:f}") if isinstance(value, Decimal) else value
-
-
-_READERS: Final[Mapping[str, Callable[[Any], Any]]] = {"float4": _shortest_real, "numeric": _without_exponent}
 
 
 def _each(convert: Callable[[Any], Any], value: Any) -> Any:

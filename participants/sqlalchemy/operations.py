@@ -169,18 +169,17 @@ class AsyncpgConnection:
         if (nested := NESTED.fullmatch(query)) is not None:
             return _NestedStatement(self.block, nested[1], nested[2])
         self.block.guard.enter()
+        zone = partial(session_zone, self._connection)
 
         async def prepare(sql: str, name: str | None) -> _Decoder:
             prepared = await decoding_json(self._connection, partial(self._branch.prepare, sql, name=name))
-            return PsycopgResults(prepared) if self.imitates_psycopg else prepared
+            return PsycopgResults(prepared, zone) if self.imitates_psycopg else prepared
 
         first = await prepare(query, name)
         expected = parameter_types(first)
 
         def converted(arguments: Sequence[Any]) -> Sequence[Any]:
-            if not self.imitates_psycopg:
-                return arguments
-            return cast("Sequence[Any]", as_psycopg_stores(arguments, expected, session_zone(self._connection)))
+            return as_psycopg_stores(arguments, expected, zone()) if self.imitates_psycopg else arguments
 
         async def checked(prepared: _Decoder, arguments: Sequence[Any]) -> tuple[_Decoder, Sequence[Any]]:
             nonlocal expected

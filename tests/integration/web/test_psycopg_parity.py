@@ -201,7 +201,50 @@ def last_moment_with_a_time_zone(session):
     return session.scalar(query, {"at": datetime.max.replace(tzinfo=UTC)})
 
 
+def moment_in_the_session_zone(session):
+    session.execute(text("SET LOCAL TIME ZONE 'America/New_York'"))
+    return session.scalar(text("SELECT timestamptz '2026-05-05 00:00+00'")).isoformat()
+
+
+def days_in_zones_with_a_numeric_offset(session):
+    days = []
+    for zone in ("-8", "'UTC+8'", "INTERVAL '+05:30'", "5"):
+        session.execute(text(f"SET LOCAL TIME ZONE {zone}"))
+        moments = (datetime(2026, 5, 5, 1, tzinfo=UTC), datetime(2026, 5, 5, 18, 45, tzinfo=UTC))
+        days += [session.scalar(text("SELECT CAST(:at AS date)"), {"at": at}).day for at in moments]
+    return days
+
+
+def naive_moments_while_the_clocks_change(session):
+    session.execute(text("SET LOCAL TimeZone TO 'Europe/Paris'"))
+    query = text("SELECT CAST(CAST(:at AS timestamptz) AS text)")
+    moments = map(datetime.fromisoformat, ["2026-10-25T02:30", "2026-03-29T02:30", "9999-12-31T23:59:59.999999"])
+    return [session.scalar(query, {"at": at}) for at in (*moments, date(2026, 5, 5))]
+
+
+def last_moment_in_a_date_column(session):
+    session.execute(text("SET LOCAL TimeZone TO 'Europe/Paris'"))
+    session.add(Seat(id=1, valid_until=datetime.max.replace(tzinfo=UTC)))
+    return session.scalar(select(Seat.valid_until > date(9999, 1, 1)))
+
+
+def merge(session):
+    seats(session)
+    statement = "MERGE INTO parity_seat USING (SELECT) AS source ON true WHEN MATCHED THEN UPDATE SET owner = 'ann'"
+    return session.execute(text(statement)).rowcount
+
+
 PROGRAMS = {
+    moment_in_the_session_zone: "2026-05-04T20:00:00-04:00",
+    days_in_zones_with_a_numeric_offset: [4, 5, 4, 5, 5, 6, 5, 5],
+    naive_moments_while_the_clocks_change: [
+        "2026-10-25 02:30:00+01",
+        "2026-03-29 03:30:00+02",
+        "9999-12-31 23:59:59.999999+01",
+        "2026-05-05 00:00:00+02",
+    ],
+    last_moment_in_a_date_column: True,
+    merge: 3,
     last_moment_with_a_time_zone: "9999-12-31 17:59:59.999999-06",
     real_as_a_factor: [70_000, [[0.1, None], [3.4028235e38, 1234567.9]]],
     round_numbers_as_text: ["100000", "NaN", "None", "1.50", "{}"],
