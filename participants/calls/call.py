@@ -229,8 +229,8 @@ def _follow(task: asyncio.Task[Any]) -> None:
 
 def _report_own_timeout(call: RunningCall, error: TimeoutError) -> None:
     """Names a `TimeoutError` from the function's own code, because its reason alone suggests Outlast's time limit."""
-    branch: Any = call.branch
-    key = BranchId(branch.gid, branch.branch)
+    # An application's own manager may pass any object as the branch.
+    key = BranchId(getattr(call.branch, "gid", "?"), getattr(call.branch, "branch", "?"))
     remember(key, error, TOO_SLOW)
     log_exception(_log, "%s raised TimeoutError, although work_within_s was not exceeded", key, error)
 

@@ -320,3 +320,14 @@ def test_the_refusal_of_an_event_says_that_its_handler_is_missing():
 def test_the_refusal_of_an_enlisted_branch_names_the_likely_mistake():
     with pytest.raises(Refuse, match=r"^unknown_operation: outlast.enlisted; .* name the wrong participant\?$"):
         Operations().run(None, ENLISTED_PAYLOAD)
+
+
+async def test_an_operations_own_timeout_reaches_a_manager_that_has_its_own_kind_of_branch():
+    operations = Operations()
+
+    @operations.operation
+    async def ask(branch):
+        raise TimeoutError("the tax service")
+
+    with pytest.raises(TimeoutError, match="the tax service"):
+        await operations.result(object(), b'{"op": "ask"}', within_s=60, most=100)
