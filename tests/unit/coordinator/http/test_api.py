@@ -226,10 +226,10 @@ async def test_pages_newest_first_with_a_filter(shop: RunningNode, scripted: Scr
 
 async def test_transactions_can_be_searched(shop: RunningNode) -> None:
     keys = ["ann/order-1700", "ann/order-1701", "bob/order-1702"]
-    begun = [
-        (await shop.submit(participant, wait="ended", key=key)).json
-        for key, participant in zip(keys, ("stock", "money", "stock"), strict=True)
-    ]
+    begun = []
+    for key, participant in zip(keys, ("stock", "money", "stock"), strict=True):
+        begun.append((await shop.submit(participant, wait="ended", key=key)).json)
+        await asyncio.sleep(0.005)  # timestamps have whole milliseconds, and a fast machine ends two within one
     assert [txn["key"] for txn in begun] == keys
 
     async def found(**query: str) -> list[str]:
