@@ -157,7 +157,10 @@ async def test_unresponsive_participants_are_listed_but_not_those_without_events
 async def test_a_participant_that_cannot_report_its_events_is_listed_with_the_cause(node, scripted):
     await node.register("stock", scripted.url)
     for body, trouble in (
-        ({"code": "unavailable", "cause": "database_unreachable"}, "its database cannot be reached"),
+        (
+            {"code": "unavailable", "cause": "database_unreachable"},
+            "its database cannot be reached or rejects the connection",
+        ),
         ({"code": "unavailable"}, "GET /events returned status 503"),
     ):
         scripted.rule = saying(body, 503)
