@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
+from outlast.coordinator.protocol.causes import TOO_SLOW
 from outlast.coordinator.protocol.messages import Done
 
 from .manager import BranchId
@@ -82,7 +83,7 @@ class Sandbox(ABC):
             # A statement's own error is more informative than the exception that the operation turned it into.
             refusal = self._refusal(getattr(branch, "failure", None) or error)
             if isinstance(error, TimeoutError):
-                refusal = Refuse("too_slow", retryable=True)
+                refusal = Refuse(TOO_SLOW, retryable=True)
             try:
                 await self._script("ROLLBACK TO SAVEPOINT outlast_step")
             except Exception:  # noqa: BLE001  # there is none

@@ -21,10 +21,15 @@ _logged_s: Final[dict[tuple[BranchId, int], float]] = {}
 _lock: Final = threading.Lock()
 
 
+def name_of_work(key: BranchId) -> str:
+    """Names the branch for the log, or its compensation if that is running."""
+    work = "the compensation of step" if is_compensating(key) else "branch"
+    return f"{work} {key.branch} of {key.gid}"
+
+
 def log_exception(log: logging.Logger, template: str, key: BranchId, error: BaseException) -> None:
     """Logs `error` with its traceback, unless that would be a repetition. `%s` in `template` names the work."""
-    work = "the compensation of step" if is_compensating(key) else "branch"
-    text = template % f"{work} {key.branch} of {key.gid}"
+    text = template % name_of_work(key)
     if needs_traceback(key, error):
         log.error("%s", text, exc_info=error)
     else:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from outlast.coordinator.protocol.causes import TOO_SLOW
 from outlast.coordinator.protocol.messages import (
     Abort,
     Answer,
@@ -25,6 +26,7 @@ from ..manager import BranchId, Unavailable
 from ..operations import Refuse, refusal_of, refused, result_of
 from ..records.branch_tables import Records, StoredBranch
 from ..rules.branch import BranchRecord, Horizon, State, Work, finish, receive
+from ..timeouts import WorkLimit
 from .doubtful_outcomes import lost_response
 from .file import PRUNED_PER_MESSAGE, AdapterFile, stored_value
 from .methods import AdapterMethods
@@ -125,14 +127,15 @@ class BranchRunner:
         within_s = (
             self._methods.work_within_s if deadline_ms is None else min(self._methods.work_within_s, deadline_ms / 1000)
         )
-        done = None
+        done, limit = None, WorkLimit(within_s)
         try:
-            async with asyncio.timeout(within_s):
+            async with asyncio.timeout_at(limit.deadline_s):
                 done = await self._methods.watch(key, self._prepare(key, json_value(message.payload)))
             result = result_of(done.result)
         except Exception as error:  # noqa: BLE001  # whatever the work raises, it only loses its vote
             if isinstance(error, TimeoutError):
-                refuse = Refuse("too_slow", retryable=True)
+                limit.report(key, error)
+                refuse = Refuse(TOO_SLOW, retryable=True)
             else:
                 refuse = refusal_of(error, key)
             if done is not None:  # the work succeeded, but its result cannot be sent

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from outlast.coordinator.protocol.causes import OPERATION_FAILED
+from outlast.coordinator.protocol.causes import OPERATION_FAILED, TOO_SLOW
 from outlast.coordinator.protocol.messages import (
     Answer,
     Do,
@@ -29,6 +29,7 @@ from ..rules.branch import Horizon
 from ..rules.step import HALTED_REASON, Reaction, StepRecord, StepState, StepWork, not_undone, to_undo
 from ..rules.step import finish as finish_step
 from ..rules.step import receive as receive_step
+from ..timeouts import WorkLimit
 from .doubtful_outcomes import lost_response
 from .file import PRUNED_PER_MESSAGE, AdapterFile, stored_value
 from .methods import AdapterMethods, proves_work, unsettled
@@ -111,8 +112,9 @@ class StepRunner:
     async def _run(self, key: BranchId, record: StepRecord, message: StepRequest, again: bool) -> _Attempt:
         """Runs `do`, unless `find_done` finds the work of an earlier call."""
         left_s, method = self._methods.interruptions.left_s(key), "find_done"
+        limit = WorkLimit(self._methods.work_within_s)
         try:
-            async with asyncio.timeout(self._methods.work_within_s):
+            async with asyncio.timeout_at(limit.deadline_s):
                 payload, value = stored_value(record.payload), None
                 if again and self._methods.has("find_done"):
                     halt = isinstance(message, Halt)
@@ -133,7 +135,8 @@ class StepRunner:
         except Refuse as refuse:
             return await self._refused(method, key, record, refuse, left_s if again else None)
         except Exception as error:  # noqa: BLE001  # whatever it raises, the step may be done
-            return _Attempt(Pending(gid=key.gid, branch=key.branch, reason=_failure_reason(error, key, "saga step")))
+            reason = _failure_reason(error, key, limit, "saga step")
+            return _Attempt(Pending(gid=key.gid, branch=key.branch, reason=reason))
         return self._returned(method, key, record, value)
 
     async def _refused(
@@ -194,24 +197,26 @@ class StepRunner:
     async def _compensate(self, key: BranchId, stored: StepRecord, message: StepRequest, unsent: Any) -> str | None:
         """Runs `undo`. Returns None on success, or else the reason for the failure."""
         payload, done = map(stored_value, to_undo(stored, message))
+        limit = WorkLimit(self._methods.work_within_s)
         try:
-            async with asyncio.timeout(self._methods.work_within_s):
+            async with asyncio.timeout_at(limit.deadline_s):
                 if stored.state in (StepState.BEGUN, StepState.REFUSING):
                     await self._methods.reverse("undo", key, payload, unsent)
                 else:
                     await self._methods.end("undo", key, payload, done)
         except Exception as error:  # noqa: BLE001  # whatever it raises, it is called again
             with compensating(key):
-                return _failure_reason(error, key, "the compensation of step")
+                return _failure_reason(error, key, limit, "the compensation of step")
         return None
 
 
-def _failure_reason(error: Exception, key: BranchId, what: str) -> str:
+def _failure_reason(error: Exception, key: BranchId, limit: WorkLimit, what: str) -> str:
     """Returns the reason to report to the coordinator, and logs the traceback of an unexpected exception."""
     if isinstance(error, Refuse):
         return error.reason
     if isinstance(error, TimeoutError):
-        return "too_slow"
+        limit.report(key, error)
+        return TOO_SLOW
     _log.error("%s %s of %s failed and will be retried", what, key.branch, key.gid, exc_info=error)
     remember(key, error)
     return OPERATION_FAILED

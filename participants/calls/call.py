@@ -39,11 +39,8 @@ from functools import cache
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
-from outlast.coordinator.protocol.causes import TOO_SLOW
-
-from ..failed_operations import remember
 from ..manager import BranchId
-from ..tracebacks import log_exception
+from ..timeouts import CLOCK_RESOLUTION_S, WorkLimit
 from .caught_errors import report_caught_errors
 from .dropped import UNSENT_CALL
 from .early_failures import report_early_failures, watch_for_failure
@@ -73,9 +70,6 @@ _log = logging.getLogger(__name__)
 
 _CANCEL_WITHIN_S: Final = 1.0
 """How long a failed call waits for the statement that it cancels in another task."""
-
-_CLOCK_RESOLUTION_S: Final = 0.002
-"""By how much a timer of the event loop may be early."""
 
 
 class Call(NamedTuple):
@@ -128,18 +122,16 @@ class Call(NamedTuple):
         watch_dropped_generators()
         call = self._begin(branch)
         call.task = asyncio.current_task()
-        now_s = asyncio.get_running_loop().time
-        deadline_s = now_s() + within_s
+        limit = WorkLimit(within_s)
         try:
-            async with asyncio.timeout_at(deadline_s):
+            async with asyncio.timeout_at(limit.deadline_s):
                 with self._watch_refusals(call):
-                    value = await self._completed(call, deadline_s)
+                    value = await self._completed(call, limit.deadline_s)
         except Exception as error:  # noqa: BLE001
-            is_early = now_s() < deadline_s - _CLOCK_RESOLUTION_S
+            if isinstance(cause := _driver_error(error), TimeoutError):
+                limit.report(_key_of(branch), cause)
             await _cancel_statement(call)
             _raise_mistake(call, error)
-            if is_early and isinstance(cause := _driver_error(error), TimeoutError):
-                _report_own_timeout(call, cause)
             raise _driver_error(error)  # noqa: B904  # it may have a cause of its own
         return _returned(self, call, value)
 
@@ -205,13 +197,13 @@ class Call(NamedTuple):
     async def _in_thread(self, call: RunningCall, placement: Placement, deadline_s: float) -> Any:
         branch: Any = call.branch
         published = len(branch.events)
-        threaded = ThreadedCall(call, placement, deadline_s - _CLOCK_RESOLUTION_S)
+        threaded = ThreadedCall(call, placement, deadline_s - CLOCK_RESOLUTION_S)
         sync_branch = branch.synchronous(threaded.bridge)
         call.lent.append(sync_branch)
         try:
             value = await threaded.run(lambda: self.function(sync_branch))
         except asyncio.CancelledError:
-            if threaded.never_began and asyncio.get_running_loop().time() >= deadline_s - _CLOCK_RESOLUTION_S:
+            if threaded.never_began and asyncio.get_running_loop().time() >= deadline_s - CLOCK_RESOLUTION_S:
                 call.mistake = no_thread(placement.threads)
             raise
         if value is not NEEDS_THE_LOOP:
@@ -227,12 +219,9 @@ def _follow(task: asyncio.Task[Any]) -> None:
         watch_for_failure(call, task, has_branch=follow_task(call, task))
 
 
-def _report_own_timeout(call: RunningCall, error: TimeoutError) -> None:
-    """Names a `TimeoutError` from the function's own code, because its reason alone suggests Outlast's time limit."""
+def _key_of(branch: object) -> BranchId:
     # An application's own manager may pass any object as the branch.
-    key = BranchId(getattr(call.branch, "gid", "?"), getattr(call.branch, "branch", "?"))
-    remember(key, error, TOO_SLOW)
-    log_exception(_log, "%s raised TimeoutError, although work_within_s was not exceeded", key, error)
+    return BranchId(getattr(branch, "gid", "?"), getattr(branch, "branch", "?"))
 
 
 def _driver_error(error: BaseException) -> BaseException:

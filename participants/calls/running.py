@@ -138,7 +138,7 @@ class RunningCall:
         if self.mistake is None:
             self.mistake = refusal
             # A refusal truncates a long reason, whose end is the advice, so the log gets the whole text.
-            _log.error("%s failed: %s", _named(self.branch), reason)
+            _log.error("%s failed: %s", branch_name(self.branch), reason)
         return refusal
 
     def alarm(
@@ -159,9 +159,9 @@ class RunningCall:
         now_s, last_s = time.monotonic(), _alarmed_s.get((self.name, what))
         if last_s is None or now_s - last_s >= ALARM_EVERY_S:
             _alarmed_s[self.name, what] = now_s
-            _log.error("ALARM: in %s, %s %s", _named(self.branch), self.name, what, stack_info=with_stack)
+            _log.error("ALARM: in %s, %s %s", branch_name(self.branch), self.name, what, stack_info=with_stack)
         elif is_loss:
-            _log.warning("%s may be affected too: see the last alarm about %s", _named(self.branch), self.name)
+            _log.warning("%s may be affected too: see the last alarm about %s", branch_name(self.branch), self.name)
 
 
 current_call: Final[ContextVar[RunningCall | None]] = ContextVar("outlast_call", default=None)
@@ -219,5 +219,6 @@ def used_too_late(branch: object, owner: RunningCall | None = None) -> RuntimeEr
     return RuntimeError(f"{OPERATION_IS_OVER}: {advice}")
 
 
-def _named(branch: object) -> str:
+def branch_name(branch: object) -> str:
+    """Names the branch and its transaction, for messages."""
     return f"branch {getattr(branch, 'branch', '?')} of {getattr(branch, 'gid', '?')}"

@@ -18,7 +18,7 @@ from typing import Any, Final
 from .bridge import Bridge
 from .outcomes import Refuse
 from .placement import Placement
-from .running import RunningCall
+from .running import RunningCall, branch_name
 from .thread_pool import ThreadPool
 
 _log = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ class ThreadedCall:
         except asyncio.CancelledError:
             threads.abandon(job)
             if job.running():
-                report_stuck(self._call.name, self._thread)
+                report_stuck(f"{self._call.name} in {branch_name(self._call.branch)}", self._thread)
             raise
         if (value := job.result()) is NEEDS_THE_LOOP:
             self._placement.on_loop, self._call.in_thread, self._call.restarts = True, False, False
@@ -107,7 +107,7 @@ def report_stuck(what: str, thread: int | None) -> None:
     if frame is not None:
         _log.warning(
             "%s was abandoned, but keeps its thread until it returns. It can no longer use its branch. Give its "
-            "blocking calls a timeout. Its current stack:\n%s",
+            "blocking calls a timeout, or increase work_within_s. Its current stack:\n%s",
             what,
             "".join(traceback.format_stack(frame, _FRAMES_SHOWN)).rstrip(),
         )

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import asyncmy.errors
 
-from outlast.coordinator.protocol.causes import LOCKED, Cause
+from outlast.coordinator.protocol.causes import LOCKED, TOO_SLOW, Cause
 
 from ..blockers import NoLock
 from ..lost_tables import names_own_table, table_missing
@@ -60,8 +60,8 @@ _RETRYABLE: Final = {
     CHANGED: "conflict",
     ROLLED_BACK: "not_prepared",
     XA_FAILED: "not_prepared",
-    INTERRUPTED: "too_slow",
-    STATEMENT_TIMEOUT: "too_slow",
+    INTERRUPTED: TOO_SLOW,
+    STATEMENT_TIMEOUT: TOO_SLOW,
     1021: "storage_full",
     1114: "storage_full",
     _OPTION_PREVENTS: "read_only_server",

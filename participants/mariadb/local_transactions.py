@@ -21,6 +21,8 @@ from typing import TypeVar
 
 import asyncmy.errors
 
+from outlast.coordinator.protocol.causes import TOO_SLOW
+
 from ..manager import BranchId, Unavailable
 from ..operations import Refuse
 from ..prepared.branch_rows import KeyTaken
@@ -123,7 +125,7 @@ class _Plain:
             raise KeyTaken
         if not session.flavor.limits_writes and monotonic() - began_s > self._settings.statement_within_s:
             # `take` may have found the saga open, and then stalled until the saga had ended and its rows were pruned.
-            raise Refuse("too_slow", retryable=True)
+            raise Refuse(TOO_SLOW, retryable=True)
 
     async def roll_back(self, session: Session) -> None:
         """Rolls back the transaction."""

@@ -15,7 +15,7 @@ from typing import Protocol, TypeVar
 
 import asyncmy.errors
 
-from outlast.coordinator.protocol.causes import CONNECTION_LOST
+from outlast.coordinator.protocol.causes import CONNECTION_LOST, TOO_SLOW
 
 from ..blockers import NoLock
 from ..failed_operations import forget, remember
@@ -28,11 +28,23 @@ from ..prepared.connection_queue import Busy, Rank
 from ..prepared.lock_watch import AtWork, LockWatch, Wait
 from ..prepared.outbox import publications
 from ..prepared.settings import time_to_work_s
+from ..timeouts import report_slow_statement
 from ..tracebacks import log_exception
 from .branch import MariaDbBranch
 from .checks import Fitness
 from .connections import Connections
-from .errors import LOST, NAMES_ITS_OBJECT, code_of, is_loss, lacks_own_table, refusal, said, unavailable
+from .errors import (
+    INTERRUPTED,
+    LOST,
+    NAMES_ITS_OBJECT,
+    STATEMENT_TIMEOUT,
+    code_of,
+    is_loss,
+    lacks_own_table,
+    refusal,
+    said,
+    unavailable,
+)
 from .kept_connections import KeptConnection, KeptConnections
 from .restarts import Restarts
 from .session import Session
@@ -225,7 +237,7 @@ class Runner:
             raise
         except TimeoutError as error:
             session.close()
-            raise Refuse("too_slow", retryable=True) from error
+            raise Refuse(TOO_SLOW, retryable=True) from error
         except (Exception, SystemExit) as error:  # an operation may only fail its own branch
             if branch.failure is None and is_loss(error):  # a connection that the operation opened itself
                 remember(key, error, CONNECTION_LOST)
@@ -251,4 +263,6 @@ def operation_failed(error: BaseException, key: BranchId) -> Refuse | Unavailabl
         return table_missing(said(error))
     if code_of(error) in NAMES_ITS_OBJECT:
         _log.info("a statement in branch %s of %s failed: %s", key.branch, key.gid, said(error))
+    elif code_of(error) in (STATEMENT_TIMEOUT, INTERRUPTED):
+        report_slow_statement(key, said(error))
     return refusal(error) or refusal_of(error, key)

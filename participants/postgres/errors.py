@@ -6,7 +6,7 @@ The codes are SQLSTATEs (PostgreSQL's manual, appendix A).
 from collections.abc import Mapping
 from typing import Any, Final
 
-from outlast.coordinator.protocol.causes import Cause
+from outlast.coordinator.protocol.causes import TOO_SLOW, Cause
 
 from ..blockers import NoLock
 from ..lost_tables import names_own_table, table_missing
@@ -49,8 +49,8 @@ READ_ONLY_BRANCH: Final = (
 _REASONS: Final[Mapping[str, tuple[str, bool]]] = {
     SERIALIZATION_FAILURE: ("serialization_failure", True),
     DEADLOCK: ("deadlock", True),
-    STATEMENT_TIMEOUT: ("too_slow", True),
-    "25P03": ("too_slow", True),
+    STATEMENT_TIMEOUT: (TOO_SLOW, True),
+    "25P03": (TOO_SLOW, True),
     "25P02": ("failed_transaction: the operation continued after an error in its transaction", False),
 }
 

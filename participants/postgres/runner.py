@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 import asyncpg
 
-from outlast.coordinator.protocol.causes import CONNECTION_LOST
+from outlast.coordinator.protocol.causes import CONNECTION_LOST, TOO_SLOW
 
 from ..failed_operations import forget, remember
 from ..lost_tables import table_missing
@@ -33,6 +33,7 @@ from ..prepared.lock_watch import LockWatch
 from ..prepared.outbox import publication
 from ..prepared.settings import PreparedSettings, time_to_work_s
 from ..rules.branch import FORGOTTEN_REASON
+from ..timeouts import report_slow_statement
 from ..tracebacks import log_exception
 from .branch import PostgresBranch
 from .connections import Connections, expect_open
@@ -40,6 +41,7 @@ from .errors import (
     NO_SUCH_STATEMENT,
     NOT_NULL_VIOLATION,
     ONLY_READS,
+    STATEMENT_TIMEOUT,
     TABLE,
     UNIQUE_VIOLATION,
     is_loss,
@@ -184,7 +186,7 @@ class Runner:
             raise _operation_failed(error, key) from error
         except TimeoutError as error:
             connection.terminate()
-            raise Refuse("too_slow", retryable=True) from error
+            raise Refuse(TOO_SLOW, retryable=True) from error
         except LOST as error:
             if str(error).startswith(_WRONG_ARGUMENT_COUNT) and not connection.is_closed():
                 await self._require_own(connection, session, about)
@@ -280,6 +282,8 @@ def _operation_failed(error: Any, key: BranchId) -> Refuse | Unavailable:
     if error.sqlstate == NOT_NULL_VIOLATION:
         # The reason names only the column. The error's detail is left out, because it shows the whole row.
         _log.info("a statement in branch %s of %s failed: %s", key.branch, key.gid, error.message)
+    elif error.sqlstate == STATEMENT_TIMEOUT:
+        report_slow_statement(key, error.message)
     return refusal(error) or refusal_of(error, key)
 
 

@@ -24,7 +24,6 @@ _NOT_LOGGED: Final = (LOCKED, OPERATION_FAILED)
 """Lock contention is routine, and an unhandled exception has already been logged with its traceback."""
 
 _MEANINGS: Final[Mapping[str, str]] = {
-    "too_slow": " (it exceeded a time limit such as work_within_s or statement_within_s, or raised TimeoutError)",
     "schema_changed": " (a schema change has invalidated a cached statement, which will be prepared again)",
 }
 

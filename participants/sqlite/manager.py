@@ -50,6 +50,7 @@ from typing import Any, Final, TypeVar
 
 import apsw
 
+from outlast.coordinator.protocol.causes import TOO_SLOW
 from outlast.coordinator.protocol.messages import Answer, Gid
 
 from ..blockers import Blockers
@@ -210,7 +211,7 @@ class SqliteManager:
             timer.cancel()
 
     def _take_over(self, store: Store, key: BranchId) -> None:
-        self._refused[key] = Refuse("too_slow", retryable=True)
+        self._refused[key] = Refuse(TOO_SLOW, retryable=True)
         self._store = None
         self._thread.restart(store.take_away)
 

@@ -17,12 +17,14 @@ from typing import Final, NamedTuple, TypeVar, cast
 
 import apsw
 
+from outlast.coordinator.protocol.causes import TOO_SLOW
 from outlast.coordinator.protocol.messages import Done, Prepare, Prepared, ReadOnly, Refused, Started, Vote
 
 from ..calls.commit_hooks import Collector, after_commit, after_decision
 from ..manager import BranchId
 from ..operations import After, Operations, Refuse, outcome_of, refusal_of, result_of
 from ..settings import DatabaseSettingsError
+from ..timeouts import report_slow_sql
 from .branch import OPERATION_FLAGS, Blocked, SqliteBranch, locked_table
 from .generated_ids import counters_after, report_unstable_rowids, reserve_numbers
 from .locks import LockConflict, Locks, WantedLocks
@@ -300,7 +302,8 @@ class Worker:
             case Refuse():
                 return error
             case apsw.InterruptError():
-                return Refuse("too_slow", retryable=True)
+                report_slow_sql(BranchId(branch.gid, branch.branch), self._settings.operation_within_s)
+                return Refuse(TOO_SLOW, retryable=True)
             case apsw.ConstraintError():
                 return Refuse(f"constraint: {error}")
         return refusal_of(error, BranchId(branch.gid, branch.branch))

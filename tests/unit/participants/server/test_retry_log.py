@@ -45,6 +45,6 @@ def test_at_most_twenty_failures_are_logged_per_minute(caplog):
         assert "further failures are not logged" in caplog.messages[-1]
 
 
-async def test_a_timeout_is_logged_with_the_name_of_the_limit(caplog):
-    await told(say(new_intake(Failing("too_slow")), Do, 7))
-    assert "work_within_s" in caplog.text
+async def test_a_schema_change_is_explained(caplog):
+    await told(say(new_intake(Failing("schema_changed")), Do, 7))
+    assert "invalidated a cached statement" in caplog.text
