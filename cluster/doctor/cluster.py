@@ -555,7 +555,7 @@ def _stuck(txn: Mapping[str, Any], flight: InFlight) -> Finding:
     waits = txn.get("waiting_for") or ()
     branch = next((each["branch"] for each in waits if each["branch"]), "NAME")
     fails = any(each["trouble"] and not each["down_since"] for each in waits)
-    remedy = "fix the error that the participant reports" if fails else "make the participant reachable"
+    remedy = "fix whatever makes the participant fail or hang" if fails else "make the participant reachable"
     return Finding(
         severity=Severity.WARNING,
         code="transaction_stuck",

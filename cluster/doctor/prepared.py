@@ -181,7 +181,8 @@ def _todo(branch: PreparedBranch, status: TransactionStatus) -> str:
                 )
             return (
                 "make sure that the participant is running and is connected to the nodes in both directions. "
-                "The participant then ends the branch automatically"
+                "The participant then ends the branch automatically. If it is already running, see why the "
+                f"{wanted} fails (outlast tx show {branch.gid})"
             ) + (f". If you cannot start the participant, run: {ending}" if ending else "")
         case GidStatus.IN_FLIGHT:
             return (

@@ -101,4 +101,6 @@ def _not_connected(
             f"{name} denied access to {address}: check the user's name, and that the server has loaded the user's"
             f" authentication plugin: {said(error)}"
         )
+    if code_of(error) in ACCESS_DENIED:
+        return unreachable(f"{name} rejected the connection: {said(error)}")
     return unreachable(f"{name} cannot be reached: {said(error)}")

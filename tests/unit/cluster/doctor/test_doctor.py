@@ -359,7 +359,7 @@ def test_unfinished_transactions_are_explained_and_a_restart_is_not_advised():
     assert "orders would not respond to a new leader either" in report.restart.why
     assert "make the participant reachable" in report.findings[0].todo
     report = judged(facts_of(says("n1"), unfinished=[{**TXN, "waiting_for": [{**waits, "down_since": None}]}]))
-    assert "fix the error that the participant reports" in report.findings[0].todo
+    assert "fix whatever makes the participant fail or hang" in report.findings[0].todo
 
 
 def test_a_branch_that_cannot_commit_but_is_still_prepared_gets_its_own_advice():
