@@ -6,6 +6,7 @@ compare it, so only the log can say which of them applies.
 
 import asyncio
 import logging
+import time
 from typing import Final
 
 from outlast.coordinator.protocol.causes import TOO_SLOW
@@ -19,30 +20,58 @@ _log = logging.getLogger(__name__)
 CLOCK_RESOLUTION_S: Final = 0.002
 """By how much a timer of the event loop may be early."""
 
+_OVERRUN_S: Final = 0.5
+"""By how much a call must outlast its limit before the event loop is reported as blocked."""
+
+
+class UntilDeadline(float):
+    """A time limit that is shorter than `work_within_s`, because the coordinator's deadline comes first."""
+
+    __slots__ = ()
+
+
+def limit_of(work_within_s: float, left_s: float) -> float:
+    """Returns the time limit for work that starts now, with `left_s` until the coordinator's deadline."""
+    return UntilDeadline(left_s) if left_s < work_within_s else work_within_s
+
 
 class WorkLimit:
-    """The time limit of one call, which starts when this object is created.
-
-    within_s: `work_within_s`, or the time until the coordinator's deadline if that is shorter.
-    """
+    """The time limit of one call, which starts when this object is created."""
 
     def __init__(self, within_s: float) -> None:
         self._within_s = within_s
         self._now_s = asyncio.get_running_loop().time
         self.deadline_s = self._now_s() + within_s
+        self._began_s = time.monotonic()  # uvloop's own clock does not advance while the loop is blocked
+
+    @property
+    def _name(self) -> str:
+        return "the coordinator's deadline" if isinstance(self._within_s, UntilDeadline) else "work_within_s"
 
     def report(self, key: BranchId, error: TimeoutError) -> None:
         """Logs whether this limit or the application's code has caused `error`, which must just have been raised."""
         if self._now_s() >= self.deadline_s - CLOCK_RESOLUTION_S:
             forget(key)  # an earlier attempt may have raised its own TimeoutError
             _log.warning(
-                "%s was interrupted after %.3g s, because it exceeded work_within_s or its transaction's timeout",
-                name_of_work(key),
-                self._within_s,
+                "%s was interrupted after %.3g s, because it exceeded %s", name_of_work(key), self._within_s, self._name
             )
         else:
             remember(key, error, TOO_SLOW)
-            log_exception(_log, "%s raised TimeoutError, although work_within_s was not exceeded", key, error)
+            log_exception(_log, "%s raised TimeoutError in its own code", key, error)
+
+    def report_overrun(self, key: BranchId) -> None:
+        """Warns if the call, which has just ended, has outlasted this limit because no timer could fire."""
+        took_s = time.monotonic() - self._began_s
+        if took_s > self._within_s + _OVERRUN_S:
+            _log.warning(
+                "%s ran for %.3g s, although %s allowed only %.3g s. The event loop was probably blocked, which stalls "
+                "the whole participant. Look for a blocking call, such as time.sleep or requests.get, in this or "
+                "another `async def`. Await an async equivalent instead, or make the function a plain `def`",
+                name_of_work(key),
+                took_s,
+                self._name,
+                self._within_s,
+            )
 
 
 def report_slow_statement(key: BranchId, message: str) -> None:

@@ -20,6 +20,7 @@ _log = logging.getLogger(__name__)
 
 _LEVELS: Final = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 _FORMS: Final = ("TEXT", "JSON")
+_TEXT_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 _GID: Final = re.compile(r"(?<![\w.@-])(?<!//)([a-z][a-z0-9-]{0,23})(?:-(?:0|[1-9]\d*)){2}(?![\w-]|\.\w|:\d)", re.ASCII)
 """Text in the form of a gid, unless it is part of a host name or a file name. The group is the cluster's name."""
@@ -43,12 +44,21 @@ def set_up_log(
     if form == "JSON":
         handler.setFormatter(_Json(who, cluster, names))
     else:
-        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+        handler.setFormatter(logging.Formatter(_TEXT_FORMAT))
     logging.basicConfig(level=level, handlers=[handler], force=force)
     if form == "JSON" and handler in logging.root.handlers:
         _capture_interpreter_output()
     for complaint in filter(None, (unknown_level, unknown_form)):
         _log.warning(complaint)
+
+
+def timestamp_fallback_log() -> None:
+    """Add the time and level to the warnings that Python prints in a program that has not configured logging.
+
+    Unlike `set_up_log`, this does not enable other libraries' INFO lines, or disable a later `logging.basicConfig`.
+    """
+    if logging.lastResort is not None and logging.lastResort.formatter is None:
+        logging.lastResort.setFormatter(logging.Formatter(_TEXT_FORMAT))
 
 
 def in_log_format(text: str, level: int = logging.INFO) -> str:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Any
 
 from outlast.coordinator.protocol.causes import TOO_SLOW
@@ -26,7 +27,7 @@ from ..manager import BranchId, Unavailable
 from ..operations import Refuse, refusal_of, refused, result_of
 from ..records.branch_tables import Records, StoredBranch
 from ..rules.branch import BranchRecord, Horizon, State, Work, finish, receive
-from ..timeouts import WorkLimit
+from ..timeouts import WorkLimit, limit_of
 from .doubtful_outcomes import lost_response
 from .file import PRUNED_PER_MESSAGE, AdapterFile, stored_value
 from .methods import AdapterMethods
@@ -124,10 +125,8 @@ class BranchRunner:
         Returns the vote, whether the work of a refused branch may still appear, and a result that cannot be sent.
         """
         key = BranchId(message.gid, message.branch)
-        within_s = (
-            self._methods.work_within_s if deadline_ms is None else min(self._methods.work_within_s, deadline_ms / 1000)
-        )
-        done, limit = None, WorkLimit(within_s)
+        left_s = inf if deadline_ms is None else deadline_ms / 1000
+        done, limit = None, WorkLimit(limit_of(self._methods.work_within_s, left_s))
         try:
             async with asyncio.timeout_at(limit.deadline_s):
                 done = await self._methods.watch(key, self._prepare(key, json_value(message.payload)))

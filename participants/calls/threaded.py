@@ -107,7 +107,7 @@ def report_stuck(what: str, thread: int | None) -> None:
     if frame is not None:
         _log.warning(
             "%s was abandoned, but keeps its thread until it returns. It can no longer use its branch. Give its "
-            "blocking calls a timeout, or increase work_within_s. Its current stack:\n%s",
+            "blocking calls a timeout. Its current stack:\n%s",
             what,
             "".join(traceback.format_stack(frame, _FRAMES_SHOWN)).rstrip(),
         )

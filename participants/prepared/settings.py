@@ -5,6 +5,7 @@ from dataclasses import dataclass, fields
 from typing import Final
 
 from ..settings import DatabaseSettingsError
+from ..timeouts import limit_of
 from .connection_queue import Expired
 
 _ORDERED: Final = (
@@ -63,4 +64,4 @@ def time_to_work_s(settings: PreparedSettings, expires_s: float) -> float:
     left_s = expires_s - asyncio.get_running_loop().time()
     if left_s <= 0:
         raise Expired
-    return min(left_s, settings.work_within_s)
+    return limit_of(settings.work_within_s, left_s)

@@ -64,7 +64,7 @@ from ..rules.step import UNDONE_REASON
 from ..settings import ServerSettings
 from .late_failures import LateFailures
 from .outcomes import Outcome
-from .retry_log import RetryLog
+from .retry_log import ExceptionLog, RetryLog
 
 _log = logging.getLogger(__name__)
 
@@ -148,6 +148,7 @@ class Intake:
         self._failing: dict[BranchId, _Failing] = {}
         self._late = LateFailures()
         self._retry_log = RetryLog()
+        self._exception_log = ExceptionLog()
         self._workers: set[asyncio.Task[None]] = set()
         self._batches = self._at_work = 0
         """The number of running batches, and of those that contain more than decisions."""
@@ -354,9 +355,7 @@ class Intake:
                 outcome.cause = error.cause
             self._lost()
         except Exception as error:  # noqa: BLE001  # whatever a manager raises, all are answered
-            _log.exception(
-                "a batch of requests has an unknown outcome (batch size: %d): the resource manager failed", len(batch)
-            )
+            self._exception_log.report([each.envelope.message for each in batch], error, self._loop.time())
             for outcome in batch:
                 outcome.exception_class = summarize(error).text(with_message=False)
             self._lost()

@@ -74,7 +74,7 @@ class Messages:
         await self._wait_for([outcome])
         check_caller(request)
         if outcome.told and outcome.answer is None:
-            return unavailable(outcome.cause).reply()
+            return unavailable(outcome.cause, outcome.exception_class).reply()
         status, said = self._said(outcome)
         return in_json(json_utf8(said), status=status)
 

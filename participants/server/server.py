@@ -48,6 +48,7 @@ from outlast.coordinator.serving.client_connections import Clients
 from outlast.coordinator.serving.http_server import HANDSHAKES_MAX, HttpServer
 from outlast.coordinator.serving.request_heads import Head
 from outlast.coordinator.telemetry.log_filter import report_errors
+from outlast.coordinator.telemetry.logs import timestamp_fallback_log
 from outlast.coordinator.telemetry.printing import say
 from outlast.coordinator.telemetry.process_metrics import CertificateExpiry
 
@@ -207,4 +208,5 @@ def run(
     manager: ResourceManager, *, host: str = "127.0.0.1", port: int = 0, settings: ServerSettings | None = None
 ) -> None:
     """Runs `serve` in a new uvloop event loop, as the main function of a process."""
+    timestamp_fallback_log()
     uvloop.run(serve(manager, host=host, port=port, settings=settings))

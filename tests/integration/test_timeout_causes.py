@@ -1,13 +1,17 @@
 """The log says which time limit has caused a `too_slow`, and names the transaction."""
 
 import asyncio
+import re
+import subprocess
+import sys
 import threading
+import time
 
 import pytest
 
 from outlast import Branch, Client, Operations, Saga
 from outlast.participants.mariadb import MariaDbManager, MariaDbSettings
-from outlast.participants.per_branch import PerBranchManager
+from outlast.participants.per_branch import Held, PerBranchManager
 from outlast.participants.postgres import PostgresManager, PreparedSettings
 from outlast.participants.server import start
 from outlast.participants.sqlite import SqliteManager, SqliteSettings
@@ -40,15 +44,22 @@ async def serve(node):
     """Serves a manager as the participant `seats`, and returns a client."""
     servers = []
 
-    async def served(manager):
+    async def served(manager, batch=True):
         servers.append(await start(manager))
-        await node.register("seats", servers[-1].url, batch=True)
+        await node.register("seats", servers[-1].url, batch=batch)
         return client
 
     async with Client([node.url]) as client:
         yield served
     for server in servers:
         await server.stop()
+
+
+async def logged(caplog, text):
+    async def look():
+        return text in caplog.text
+
+    await eventually(look, text, pause_s=0.02)
 
 
 async def refused_as_too_slow(client):
@@ -91,6 +102,38 @@ async def test_a_blocked_operation_is_logged_with_its_limit(serve, databases, da
         released.set()
     assert f"branch seats of {txn.gid} was interrupted after 5 s, because it exceeded work_within_s" in caplog.text
     assert f"in branch seats of {txn.gid} was abandoned" in caplog.text
+
+
+@pytest.mark.parametrize("databases", ["postgres", "mariadb"], indirect=True)
+async def test_the_coordinators_deadline_is_not_blamed_on_work_within_s(serve, databases, database, caplog):
+    operations = Operations()
+
+    @operations.operation("work")
+    async def work(branch) -> None:
+        await asyncio.Event().wait()
+
+    client = await serve(MANAGERS[database.kind](databases.words(database)[1], operations))
+
+    async def is_interrupted():  # on a busy machine, a transaction can expire before its operation starts
+        await client.submit([Branch("seats", {"op": "work"})], wait="ended", timeout_s=1)
+        return "because it exceeded the coordinator's deadline" in caplog.text
+
+    await eventually(is_interrupted, "an interrupted operation", pause_s=0.02)
+    assert "work_within_s" not in caplog.text
+
+
+@pytest.mark.parametrize("databases", ["postgres", "mariadb"], indirect=True)
+async def test_a_coroutine_that_blocks_the_event_loop_is_named(serve, databases, database, caplog):
+    operations = Operations()
+
+    @operations.operation("work")
+    async def work(branch) -> None:
+        time.sleep(5.7)  # noqa: ASYNC251  # the mistake under test
+
+    client = await serve(MANAGERS[database.kind](databases.words(database)[1], operations))
+    txn = await client.submit([Branch("seats", {"op": "work"})], wait="ended", timeout_s=60)
+    assert f"branch seats of {txn.gid} ran for " in caplog.text
+    assert "although work_within_s allowed only 5 s. The event loop was probably blocked" in caplog.text
 
 
 class Cards(PerBranchManager):
@@ -136,12 +179,6 @@ async def test_an_adapters_own_timeout_is_named_until_a_retry_reaches_the_limit(
 
         await eventually(look, f"too_slow with the exception {exception}", pause_s=0.02)
 
-    async def logged(text):
-        async def look():
-            return f"{work} pay of {saga.gid} {text}" in caplog.text
-
-        await eventually(look, text, pause_s=0.02)
-
     cards, plan = Cards(tmp_path / "cards.db", work_within_s=2), Saga()
     plan.step("seats", {}, name="pay")
     client = await serve(cards)
@@ -149,8 +186,54 @@ async def test_an_adapters_own_timeout_is_named_until_a_retry_reaches_the_limit(
     if work != "branch":
         await waits_with("TimeoutError")
         await client.abort(saga.gid)
-    await logged("raised TimeoutError, although work_within_s was not exceeded")
+    await logged(caplog, f"{work} pay of {saga.gid} raised TimeoutError in its own code")
     await waits_with("TimeoutError")
     cards.hangs = True
-    await logged("was interrupted after 2 s")
+    await logged(caplog, f"{work} pay of {saga.gid} was interrupted after 2 s")
     await waits_with(None)
+
+
+@pytest.mark.parametrize("batch", [False, True])
+async def test_a_timeout_in_an_adapters_commit_is_named_and_logged_once(node, serve, tmp_path, caplog, batch):
+    attempts, repaired = [], asyncio.Event()
+
+    class Flaky(Cards):
+        async def prepare(self, branch, payload):
+            return Held()
+
+        async def commit(self, branch):
+            attempts.append(branch)
+            if not repaired.is_set():
+                await self.fail()
+
+    async def is_named():
+        return len(attempts) >= 3 and "the participant raised TimeoutError" in str(await node.show(txn.gid))
+
+    client = await serve(Flaky(tmp_path / "cards.db"), batch)
+    txn = await client.submit([Branch("seats", {})], timeout_s=60)
+    await eventually(is_named, "the exception's class after three attempts", pause_s=0.02)
+    repaired.set()
+    assert (await client.get(txn.gid, wait="ended")).state == "committed"
+    assert caplog.text.count(f"the commit request for branch seats of {txn.gid} has an unknown outcome") == 1
+    assert caplog.text.count("TimeoutError: the bank did not respond") == 1
+
+
+@pytest.mark.parametrize(
+    ("set_up", "line"), [("", r"\d{4}-.* WARNING shop: late"), ("logging.basicConfig(format='%(msg)s')", "late")]
+)
+def test_run_adds_timestamps_unless_the_program_configures_logging(set_up, line):
+    program = f"""
+import logging
+from outlast.participants.null import NullManager
+from outlast.participants.server import run
+
+class Manager(NullManager):
+    async def open(self):
+        {set_up}
+        logging.getLogger("shop").warning("late")
+        raise SystemExit
+
+run(Manager())
+"""
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    assert re.fullmatch(line, ended.stderr.splitlines()[0])

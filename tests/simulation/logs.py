@@ -14,7 +14,8 @@ _ROOTS: Final = ("outlast", "aiohttp", "asyncio")
 _EXPLAINED: Final = re.compile(
     r"this node must stop|cannot participate until disk space is available|no disk space (for a snapshot|in /|to store)"
     r"|the journal has failed; this process must exit|closed a journal that has failed|was a member of this cluster"
-    r"|^a batch of requests has an unknown outcome|^/(prepare|commit|abort|batch|branches): "
+    r"|^a batch of requests has an unknown outcome|: the resource manager failed$"
+    r"|^/(prepare|commit|abort|batch|branches): "
 )
 """Errors that may follow from the faults that there are: they do if whatever exception they tell of does."""
 
