@@ -46,27 +46,28 @@ class WorkLimit:
 
     @property
     def _name(self) -> str:
-        return "the coordinator's deadline" if isinstance(self._within_s, UntilDeadline) else "work_within_s"
+        return "the remaining timeout_s" if isinstance(self._within_s, UntilDeadline) else "work_within_s"
 
     def report(self, key: BranchId, error: TimeoutError) -> None:
         """Logs whether this limit or the application's code has caused `error`, which must just have been raised."""
         if self._now_s() >= self.deadline_s - CLOCK_RESOLUTION_S:
             forget(key)  # an earlier attempt may have raised its own TimeoutError
             _log.warning(
-                "%s was interrupted after %.3g s, because it exceeded %s", name_of_work(key), self._within_s, self._name
+                "%s was interrupted because it exceeded %s (%.3g s)", name_of_work(key), self._name, self._within_s
             )
         else:
             remember(key, error, TOO_SLOW)
-            log_exception(_log, "%s raised TimeoutError in its own code", key, error)
+            log_exception(_log, "%s raised TimeoutError before its time limit", key, error)
 
-    def report_overrun(self, key: BranchId) -> None:
-        """Warns if the call, which has just ended, has outlasted this limit because no timer could fire."""
+    def report_overrun(self, key: BranchId, function: str) -> None:
+        """Warns if the call of `function`, which has just ended, has outlasted this limit."""
         took_s = time.monotonic() - self._began_s
         if took_s > self._within_s + _OVERRUN_S:
             _log.warning(
-                "%s ran for %.3g s, although %s allowed only %.3g s. The event loop was probably blocked, which stalls "
-                "the whole participant. Look for a blocking call, such as time.sleep or requests.get, in this or "
-                "another `async def`. Await an async equivalent instead, or make the function a plain `def`",
+                "%s in %s ran for %.3g s, although %s allowed only %.3g s. The event loop was probably blocked, which "
+                "stalls the whole participant. Look for a blocking call, such as time.sleep or requests.get, in this "
+                "or another `async def`. Await an async equivalent instead, or make the function a plain `def`",
+                function,
                 name_of_work(key),
                 took_s,
                 self._name,

@@ -525,7 +525,10 @@ def _remedy_for_participant(name: str, url: str, trouble: str) -> str:
             "correct the participant's certificate, or add its CA to the file in the nodes' participants.ca. Send "
             "SIGHUP to the side that you changed. If you edit node.toml itself, restart the nodes instead"
         )
-    return f"start the participant, or set its new URL: outlast participants move {name} URL"
+    advice = f"start the participant, or set its new URL: outlast participants move {name} URL"
+    if "no answer within" in trouble:
+        return f"if the participant is running, check its log: it may be overloaded or blocked. Otherwise, {advice}"
+    return advice
 
 
 def _rename_caution(down: dict[str, Any], facts: ClusterFacts) -> str:

@@ -128,13 +128,13 @@ class Call(NamedTuple):
                 with self._watch_refusals(call):
                     value = await self._completed(call, limit.deadline_s)
         except Exception as error:  # noqa: BLE001
-            limit.report_overrun(_key_of(branch))
+            limit.report_overrun(_key_of(branch), self.name)
             if isinstance(cause := _driver_error(error), TimeoutError):
                 limit.report(_key_of(branch), cause)
             await _cancel_statement(call)
             _raise_mistake(call, error)
             raise _driver_error(error)  # noqa: B904  # it may have a cause of its own
-        limit.report_overrun(_key_of(branch))
+        limit.report_overrun(_key_of(branch), self.name)
         return _returned(self, call, value)
 
     def _begin(self, branch: object) -> RunningCall:

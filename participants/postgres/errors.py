@@ -23,6 +23,7 @@ SERIALIZATION_FAILURE: Final = "40001"
 DEADLOCK: Final = "40P01"
 LOCK_TIMEOUT: Final = "55P03"
 STATEMENT_TIMEOUT: Final = "57014"
+IDLE_TIMEOUT: Final = "25P03"
 
 NO_SUCH_STATEMENT: Final = "26000"
 NO_SUCH_TABLE: Final = "42P01"
@@ -50,7 +51,7 @@ _REASONS: Final[Mapping[str, tuple[str, bool]]] = {
     SERIALIZATION_FAILURE: ("serialization_failure", True),
     DEADLOCK: ("deadlock", True),
     STATEMENT_TIMEOUT: (TOO_SLOW, True),
-    "25P03": (TOO_SLOW, True),
+    IDLE_TIMEOUT: (TOO_SLOW, True),
     "25P02": ("failed_transaction: the operation continued after an error in its transaction", False),
 }
 
@@ -151,6 +152,8 @@ def unavailable(what: str, error: BaseException) -> Unavailable:
         return table_missing(text)
     if sqlstate is not None and (sqlstate == DISK_FULL or sqlstate.startswith("58")):
         return Unavailable(text, cause=Cause.STORAGE_FAILED)
+    if getattr(error.__cause__, "sqlstate", None) == IDLE_TIMEOUT:
+        return Unavailable(text)  # the participant has stalled, not the database
     return unreachable(text) if sqlstate is None or is_loss(error) else Unavailable(text)
 
 

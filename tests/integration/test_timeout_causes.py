@@ -7,12 +7,15 @@ import sys
 import threading
 import time
 
+import asyncpg
 import pytest
 
 from outlast import Branch, Client, Operations, Saga
+from outlast.coordinator.protocol.causes import Cause
 from outlast.participants.mariadb import MariaDbManager, MariaDbSettings
 from outlast.participants.per_branch import Held, PerBranchManager
 from outlast.participants.postgres import PostgresManager, PreparedSettings
+from outlast.participants.postgres.errors import unavailable
 from outlast.participants.server import start
 from outlast.participants.sqlite import SqliteManager, SqliteSettings
 from tests.support.event_databases import databases
@@ -100,7 +103,7 @@ async def test_a_blocked_operation_is_logged_with_its_limit(serve, databases, da
         txn = await refused_as_too_slow(client)
     finally:
         released.set()
-    assert f"branch seats of {txn.gid} was interrupted after 5 s, because it exceeded work_within_s" in caplog.text
+    assert f"branch seats of {txn.gid} was interrupted because it exceeded work_within_s (5 s)" in caplog.text
     assert f"in branch seats of {txn.gid} was abandoned" in caplog.text
 
 
@@ -116,7 +119,7 @@ async def test_the_coordinators_deadline_is_not_blamed_on_work_within_s(serve, d
 
     async def is_interrupted():  # on a busy machine, a transaction can expire before its operation starts
         await client.submit([Branch("seats", {"op": "work"})], wait="ended", timeout_s=1)
-        return "because it exceeded the coordinator's deadline" in caplog.text
+        return "because it exceeded the remaining timeout_s" in caplog.text
 
     await eventually(is_interrupted, "an interrupted operation", pause_s=0.02)
     assert "work_within_s" not in caplog.text
@@ -132,8 +135,15 @@ async def test_a_coroutine_that_blocks_the_event_loop_is_named(serve, databases,
 
     client = await serve(MANAGERS[database.kind](databases.words(database)[1], operations))
     txn = await client.submit([Branch("seats", {"op": "work"})], wait="ended", timeout_s=60)
-    assert f"branch seats of {txn.gid} ran for " in caplog.text
+    assert f"work in branch seats of {txn.gid} ran for " in caplog.text
     assert "although work_within_s allowed only 5 s. The event loop was probably blocked" in caplog.text
+
+
+def test_a_transaction_that_idles_too_long_is_not_a_database_outage():
+    lost = asyncpg.ConnectionDoesNotExistError("connection was closed in the middle of operation")
+    assert unavailable("the connection was lost", lost).cause is Cause.DATABASE_UNREACHABLE
+    lost.__cause__ = asyncpg.IdleInTransactionSessionTimeoutError("terminating connection")
+    assert unavailable("the connection was lost", lost).cause is None
 
 
 class Cards(PerBranchManager):
@@ -167,7 +177,7 @@ async def test_an_adapters_own_timeout_in_prepare_differs_from_the_limit(serve, 
     txn = await refused_as_too_slow(await serve(cards))
     assert txn.branches[0].exception == (None if hangs else "TimeoutError")
     assert ("TimeoutError: the bank did not respond" in caplog.text) is not hangs
-    assert (f"{txn.gid} was interrupted after 0.5 s" in caplog.text) is hangs
+    assert (f"{txn.gid} was interrupted because it exceeded work_within_s" in caplog.text) is hangs
 
 
 @pytest.mark.parametrize("work", ["branch", "the compensation of step"])
@@ -186,10 +196,10 @@ async def test_an_adapters_own_timeout_is_named_until_a_retry_reaches_the_limit(
     if work != "branch":
         await waits_with("TimeoutError")
         await client.abort(saga.gid)
-    await logged(caplog, f"{work} pay of {saga.gid} raised TimeoutError in its own code")
+    await logged(caplog, f"{work} pay of {saga.gid} raised TimeoutError before its time limit")
     await waits_with("TimeoutError")
     cards.hangs = True
-    await logged(caplog, f"{work} pay of {saga.gid} was interrupted after 2 s")
+    await logged(caplog, f"{work} pay of {saga.gid} was interrupted because it exceeded work_within_s (2 s)")
     await waits_with(None)
 
 

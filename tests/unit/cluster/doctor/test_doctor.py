@@ -420,6 +420,16 @@ def test_a_down_participant_is_critical_once_messages_have_waited_long():
         assert (found.code, found.severity) == ("participant_down", severity)
 
 
+@pytest.mark.parametrize(
+    ("trouble", "advice"),
+    [("refused", "start the participant"), ("no answer within 5 s", "if the participant is running")],
+)
+def test_a_participant_that_does_not_answer_may_be_running(trouble, advice):
+    row = {"name": "orders", "url": "http://o", "reachable": False, "owed": 1, "down_since": "1970-01-01T00:10:00Z"}
+    (found,) = judged(facts_of(says("n1"), participants=[{**row, "trouble": trouble}])).findings
+    assert found.todo.startswith(advice)
+
+
 @pytest.mark.parametrize(("topics", "is_cautioned"), [(["placed"], True), (["paid"], False)])
 def test_the_advice_to_move_a_subscriber_warns_if_it_may_have_been_renamed(topics, is_cautioned):
     old = {"name": "stock", "url": "http://s", "reachable": False, "trouble": "down", "owed": 1, "topics": ["placed"]}
