@@ -3,10 +3,13 @@
 import math
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypeVar
 from urllib.parse import urlsplit
 
 from outlast.coordinator.reading.addresses import Misspelt, is_loopback, node_url
 from outlast.coordinator.reading.names import fault_of
+
+_Settings = TypeVar("_Settings")
 
 
 class SettingsError(ValueError):
@@ -144,6 +147,24 @@ class ServerSettings:
             in_the_clear = parts.scheme == "http" and not is_loopback(parts.hostname or "")
             if in_the_clear and self.coordinator_token is not None:
                 raise SettingsError(f"coordinator_token must not be sent to {url} in plain text: use its https URL")
+
+
+def settings_or_default(settings: object, kind: type[_Settings]) -> _Settings:
+    """Checks a `settings` argument. Servers and managers both have one, so it is easy to pass the wrong class."""
+    if not settings:
+        return kind()
+    if isinstance(settings, kind):
+        return settings
+    if settings is kind:
+        raise TypeError(f"settings must be an instance, not the class itself: write {kind.__name__}()")
+    message = f"settings must be a {kind.__name__}, not {type(settings).__name__}"
+    if isinstance(settings, dict):
+        message += f": write {kind.__name__}(**settings)"
+    elif isinstance(settings, ServerSettings):
+        message += ": pass ServerSettings to the server that serves this manager, as in run(manager, settings=...)"
+    elif kind is ServerSettings:
+        message += ": pass a database's settings to its manager's constructor"
+    raise TypeError(message)
 
 
 def _coordinator(url: str) -> str:

@@ -33,6 +33,7 @@ from typing import Final
 from ..operations import Operations
 from ..prepared.database import Misconfigured, PreparedDatabase, Unfit
 from ..prepared.manager import PreparedManager
+from ..settings import settings_or_default
 from .branch import MariaDbBranch
 from .settings import MariaDbSettings
 
@@ -60,7 +61,7 @@ class MariaDbManager(PreparedManager):
         left_alone: Collection[str] = (),
         accept_unsafe: bool = False,
     ) -> None:
-        settings = settings or MariaDbSettings()
+        settings = settings_or_default(settings, MariaDbSettings)
         database = _database(dsn, operations, settings, frozenset(left_alone), accept_unsafe=accept_unsafe)
         super().__init__(database, settings)
 

@@ -30,6 +30,7 @@ from ..operations import Operations
 from ..prepared.database import Misconfigured, PreparedDatabase, Unfit
 from ..prepared.manager import PreparedManager
 from ..prepared.settings import PreparedSettings
+from ..settings import settings_or_default
 from .branch import PostgresBranch
 
 DRIVER_MISSING: Final = "PostgreSQL needs its driver: pip install asyncpg"
@@ -55,7 +56,7 @@ class PostgresManager(PreparedManager):
         settings: PreparedSettings | None = None,
         accept_unsafe: bool = False,
     ) -> None:
-        settings = settings or PreparedSettings()
+        settings = settings_or_default(settings, PreparedSettings)
         super().__init__(_database(dsn, operations, schema, settings, accept_unsafe=accept_unsafe), settings)
 
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from aiohttp import web
 
 from ..manager import ResourceManager
-from ..settings import ServerSettings, SettingsError
+from ..settings import ServerSettings, SettingsError, settings_or_default
 from . import on_aiohttp, on_asgi
 from .access import Guard
 from .exchange import RequestHandler
@@ -52,7 +52,7 @@ class MountedParticipant:
         settings: ServerSettings | None = None,
         socket: str | os.PathLike[str] | None = None,
     ) -> None:
-        self._manager, self._settings = manager, settings or ServerSettings()
+        self._manager, self._settings = manager, settings_or_default(settings, ServerSettings)
         self._socket = None if socket is None else Path(socket)
         if self._socket is not None and not callable(manager):
             raise SettingsError(

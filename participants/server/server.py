@@ -53,7 +53,7 @@ from outlast.coordinator.telemetry.printing import say
 from outlast.coordinator.telemetry.process_metrics import CertificateExpiry
 
 from ..manager import ResourceManager
-from ..settings import ServerSettings, SettingsError
+from ..settings import ServerSettings, SettingsError, settings_or_default
 from .access import place_to_listen
 from .exchange import HttpRequest, RequestHandler, content_type_in
 from .on_aiohttp import routes
@@ -176,7 +176,7 @@ async def start(
     `OSError` if the port is in use; and the exceptions of the manager's `open`. The manager is closed in all these
     cases.
     """
-    participant = Participant(manager, settings or ServerSettings())
+    participant = Participant(manager, settings_or_default(settings, ServerSettings))
     try:
         await participant.start(host, port)
     except BaseException:
@@ -189,12 +189,13 @@ async def serve(
     manager: ResourceManager, *, host: str = "127.0.0.1", port: int = 0, settings: ServerSettings | None = None
 ) -> None:
     """Serves `manager` until SIGTERM or SIGINT, and prints its URL to standard output. Raises the same as `start`."""
+    settings = settings_or_default(settings, ServerSettings)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     report_errors(loop)
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    reload_signal = ReloadSignal(has_tls=settings is not None and settings.certificate is not None)
+    reload_signal = ReloadSignal(has_tls=settings.certificate is not None)
     participant = await start(manager, host=host, port=port, settings=settings)
     reload_signal.connect(participant.reload)
     try:

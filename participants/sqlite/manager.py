@@ -62,6 +62,7 @@ from ..records.branch_tables import Records
 from ..records.errors import unavailable
 from ..records.file import AlreadyOpen, DatabaseLocation, lock_exclusively, unlock
 from ..rules.step import Sagas
+from ..settings import settings_or_default
 from .branch import SqliteBranch
 from .outbox import SqliteOutbox
 from .schema import SchemaUnfit
@@ -103,7 +104,7 @@ class SqliteManager:
         self._path = Path(path).resolve()
         self._operations = operations
         self._schema, self._first_schema = schema, first_schema
-        self._settings = settings or SqliteSettings()
+        self._settings = settings_or_default(settings, SqliteSettings)
         self._now = now
         self._vfs = vfs
         self._blockers = Blockers(now)
