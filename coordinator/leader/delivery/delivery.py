@@ -376,6 +376,8 @@ class Delivery:
                 if channel.is_news(answer, now_s):
                     _log.warning("participant %s: %s", channel.participant.name, answer)
                 channel.trouble = queued.trouble = answer
+                # A database outage is tracked for the whole channel, which notices when it ends.
+                queued.reported = answer if cause_of(answer) is None else None
                 self._tried_in_vain(channel, queue, queued)
             elif type(answer) is Pending:
                 self._wait(channel, queue, queued, answer, has_stragglers=has_stragglers)
@@ -420,8 +422,8 @@ class Delivery:
             queued.trouble = queued.reported = answer.reason
             self._tried_in_vain(channel, queue, queued)
             return
-        if channel.for_steps and queued.reported is not None:
-            queued.trouble = queued.reported  # a step that fails slowly spends most of its time in the next attempt
+        if queued.reported is not None and not isinstance(queued.message, Prepare):
+            queued.trouble = queued.reported  # work that fails slowly spends most of its time in the next attempt
         elif cause_of(queued.trouble) is None or channel.trouble is None:
             queued.trouble = "the participant was still working on it"
         is_straggler = channel.for_steps or isinstance(queued.message, Prepare)

@@ -902,6 +902,19 @@ async def test_a_contradiction_is_reported_and_retried_forever(sender: Sender, s
     assert sender.answers[-1] == Acked(gid="test-1-1", branch="b")
 
 
+@pytest.mark.parametrize(
+    "failure", [saying({"detail": "no money"}, status=500), saying({"code": "pending", "reason": "no money"}, 503)]
+)
+async def test_the_last_failure_of_a_commit_is_shown_during_the_next_attempt(sender, scripted, failure):
+    scripted.rule = failure
+    sender.send(scripted, commit(1))
+    await eventually(lambda: scripted.heard)
+    scripted.rule = saying({"code": "pending"}, status=503)
+    calls = len(scripted.heard)
+    await eventually(lambda: len(scripted.heard) > calls + 2)
+    assert "no money" in sender.delivery.channels.trouble_of("stock", "test-1-1", "b")
+
+
 async def test_a_stale_epoch_is_no_vote_and_is_not_asked_again(sender: Sender, scripted: ScriptedParticipant) -> None:
     scripted.rule = saying({"code": "stale_epoch", "epoch": 9}, status=409)
     sender.send(scripted, prepare(1))
