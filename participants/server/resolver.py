@@ -188,7 +188,10 @@ class Resolver:
 
     def watched(self) -> Iterator[InDoubt]:
         """Yields the branches that are known to be prepared, oldest first."""
-        return (InDoubt(gid=key.gid, branch=key.branch, prepared_at=each.since) for key, each in self._doubts.items())
+        return (
+            InDoubt(gid=key.gid, branch=key.branch, prepared_at=each.since, reserved=each.reserved)
+            for key, each in self._doubts.items()
+        )
 
     def oldest(self) -> InDoubt | None:
         """Returns the oldest prepared branch, if any."""

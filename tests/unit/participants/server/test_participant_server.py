@@ -492,6 +492,23 @@ async def test_operators_and_probes_are_answered_while_the_manager_is_stalled():
         assert (status, body["total"]) == (200, 5)
 
 
+async def test_a_stalled_manager_still_lists_a_reservation_as_one():
+    manager = Gated()
+    manager.found = [InDoubt(gid="shop-1-1", branch="b", prepared_at=1.0, reserved=True)]
+    gate, listed = asyncio.Event(), manager.in_doubt
+
+    async def stalled():
+        await gate.wait()
+        return await listed()
+
+    manager.in_doubt = stalled
+    async with serving(manager, list_within_s=0.05) as caller:
+        _, body = await caller.get("/branches")
+        gate.set()
+    assert body["remembered"]
+    assert [each.get("reserved") for each in body["branches"]] == [True]
+
+
 async def test_health_names_the_oldest_branch_wherever_it_was_found():
     manager, unheard = left_prepared(3), []
     listed = manager.in_doubt
