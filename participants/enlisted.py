@@ -15,6 +15,12 @@ _log = logging.getLogger(__name__)
 ROLL_BACK_WITHIN_S: Final = 5.0
 """If the rollback takes longer, the connection is closed, which makes the server roll back."""
 
+ALREADY_RECORDED: Final = (
+    "Outlast already has a record of this branch: either the transaction was aborted while this block was running, or "
+    "another process with the same idempotency key has prepared the branch. The duplicate key is not in your own tables"
+)
+"""Explains the database's error for a duplicate key in `outlast_branches`."""
+
 
 class Enlisted(ABC):
     """A branch on an application's connection. `coordinator.client.OpenBranch` specifies each method.

@@ -70,6 +70,11 @@ _NOTABLE_WAIT: Final = 0.1
 _CAUSE_LIMIT: Final = 500
 """How many characters of a database's error an abort reason quotes. The fix is usually at the end of the message."""
 
+_OTHER_BRANCHES: Final = (
+    "the transaction has branches that this block did not prepare (branches_differ). Another process has probably "
+    "begun a transaction with the same idempotency key"
+)
+
 Until = Literal["decided", "ended"]
 """What a block waits for when it exits: the decision, or until the commit is visible in every database."""
 
@@ -376,6 +381,7 @@ class ApplicationTransaction:
                 raise
             self._known = await self._client.get(self.gid)
             if not self._known.aborted:
+                error.add_note(self._overtaken)
                 raise
             if is_early and self._has_expired and (self._known.reason or "").startswith("timeout"):
                 # The cluster's own reason would blame the application for being slow.
@@ -414,6 +420,16 @@ class ApplicationTransaction:
     @property
     def _found(self) -> Conflict:
         return Conflict(f"this key belongs to {self.gid}, which is already {self.result.state}", code="not_active")
+
+    @property
+    def _overtaken(self) -> str:
+        """Explains a `Conflict` inside the block, which could be mistaken for "my work is already done"."""
+        names = ", ".join(branch.name for branch in self.result.branches)
+        return (
+            f"Another caller has requested the commit of {self.gid}, probably with the same idempotency key. "
+            + (f"Its branches are: {names}. " if names else "It has no branches, so it changes no database. ")
+            + "None of this block's work is committed"
+        )
 
     @property
     def _found_aborted(self) -> TransactionAborted:
@@ -463,7 +479,8 @@ class ApplicationTransaction:
         try:
             await self._prepare()
         except Exception as error:
-            raise await self._aborted(f"a branch could not be prepared: {error!r:.{_CAUSE_LIMIT}}") from error
+            cause = ". ".join([f"{error!r:.{_CAUSE_LIMIT}}", *getattr(error, "__notes__", ())])
+            raise await self._aborted(f"a branch could not be prepared: {cause}") from error
         except BaseException:
             await _finish(self._give_up())
             raise
@@ -479,7 +496,9 @@ class ApplicationTransaction:
                 self.gid, list(self._branches), wait=wait, patience_s=self.left_s + self._patience_s
             )
         except Definite as error:
-            aborted = await self._aborted(f"the commit request failed: {error}")
+            # The cluster's advice for `branches_differ` is to enlist more branches, which is too late here.
+            cause = _OTHER_BRANCHES if error.code == "branches_differ" else str(error)
+            aborted = await self._aborted(f"the commit request failed: {cause}")
             if not self.result.committed:
                 raise aborted from error
         except OutcomeUnknown as error:
@@ -526,7 +545,9 @@ class ApplicationTransaction:
         """Aborts, and returns the exception to raise. A commit can only come from another block with the same key."""
         told = await _finish(self._give_up())
         if self.result.committed:
-            return self._found
+            found = self._found
+            found.add_note(self._overtaken)
+            return found
         if not told:
             self._known = replace(self.result, reason=reason, retryable=True)
         elif self.result.aborted:

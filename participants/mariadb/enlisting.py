@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol
 
 from outlast.coordinator.protocol.messages import Gid
 
+from ..enlisted import ALREADY_RECORDED
 from . import deadline
 from .connection_guard import ConnectionGuard
 from .flavor import NOT_DETACHING, SERVER, flavor_of, require_supported
@@ -54,6 +55,7 @@ _OLDER_WITHIN_S: Final = 2.0
 _OLDER_EVERY_S: Final = 0.1
 
 _NOT_NULL: Final = 1048
+_DUPLICATE_KEY: Final = 1062
 _CANNOT_COMMIT: Final = 1180
 _NOT_ROLLED_BACK: Final = 1196
 _LOCK_TIMEOUT: Final = 1205
@@ -179,6 +181,8 @@ class XaBranch:
                     f"{error.args[1]}: connect to the database that the participant serves, as a user with SELECT and "
                     "INSERT on outlast_branches, and SELECT on outlast_horizons",
                 ) from error
+            if _code_of(error) == _DUPLICATE_KEY:
+                error.add_note(ALREADY_RECORDED)
             raise
         if await self._rollbacks.has_ignored_rollback():
             raise self._link.errors.ProgrammingError(_CANNOT_COMMIT, IGNORED_ROLLBACK)

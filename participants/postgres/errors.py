@@ -9,6 +9,7 @@ from typing import Any, Final
 from outlast.coordinator.protocol.causes import TOO_SLOW, Cause
 
 from ..blockers import NoLock
+from ..enlisted import ALREADY_RECORDED
 from ..lost_tables import names_own_table, table_missing
 from ..manager import Unavailable, unreachable
 from ..operations import Refuse
@@ -133,6 +134,8 @@ def explain_failed_prepare(error: BaseException) -> None:
     sqlstate = getattr(error, "sqlstate", None)
     if sqlstate == ONLY_READS:
         error.add_note(READ_ONLY_BRANCH)
+    elif sqlstate == UNIQUE_VIOLATION and f"{TABLE}_pkey" in str(error):
+        error.add_note(ALREADY_RECORDED)
     elif sqlstate == NO_PRIVILEGE and names_own_table(str(error)):
         error.add_note(
             "The branch's current role needs SELECT and INSERT on outlast_branches, and SELECT on outlast_horizons"

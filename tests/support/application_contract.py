@@ -329,6 +329,18 @@ class ApplicationContract:
         await bank.over()
         assert await bank.balance("ann") == 100
 
+    async def test_an_abort_from_elsewhere_is_not_reported_as_a_mere_duplicate_key(
+        self, bank: Bank, client: Client
+    ) -> None:
+        async with bank.pool() as pool:
+            with pytest.raises(TransactionAborted, match="the transaction was aborted while this block was running"):
+                async with client.transaction() as tx, tx.enlist("bank", pool) as connection:
+                    await bank.take(connection, "ann", 10)
+                    await client.abort(tx.gid)
+                    assert (await client.get(tx.gid, wait="ended")).ended
+        await bank.over()
+        assert await bank.balance("ann") == 100
+
     async def test_a_branch_prepared_as_the_votes_are_asked_for_is_found_or_fenced(
         self, bank: Bank, client: Client
     ) -> None:

@@ -698,6 +698,27 @@ async def test_only_one_of_two_blocks_with_the_same_key_commits(client: Client) 
             assert tx.result.committed
 
 
+async def test_a_block_is_told_that_another_has_committed_an_empty_transaction(client: Client) -> None:
+    source = Source()
+    with pytest.raises(Conflict) as caught:
+        async with client.transaction(key="both") as late:
+            async with client.transaction(key="both"):
+                pass
+            async with late.enlist("orders", source):
+                pass
+    assert caught.value.__notes__[0].endswith("it changes no database. None of this block's work is committed")
+    assert source.done == []
+
+
+async def test_a_block_that_lacks_a_branch_of_another_is_not_advised_to_enlist_it(client: Client) -> None:
+    with pytest.raises(TransactionAborted):
+        async with client.transaction(key="both") as late, late.enlist("stock", Source()):
+            with pytest.raises(TransactionAborted, match=r"with the same idempotency key$") as caught:
+                async with client.transaction(key="both") as tx, tx.enlist("orders", Source()):
+                    pass
+    assert caught.value.__cause__.code == "branches_differ"
+
+
 async def test_begin_enlist_and_commit_work_directly(client: Client) -> None:
     txn = await client.begin(timeout_s=5, key="mine")
     assert (txn.state, txn.key) == (State.ACTIVE, "mine")
