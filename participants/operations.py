@@ -77,6 +77,7 @@ from .calls.batch_call import BatchCall
 from .calls.call import Call
 from .calls.outcomes import Refuse as Refuse  # noqa: PLC0414  # applications import it from here
 from .calls.returned_futures import is_unconfirmed_future
+from .calls.returned_values import exception_in, unstarted_coroutines_in
 from .calls.running import OutsideWrites, RunningCall
 from .calls.started import Started as Started  # noqa: PLC0414  # likewise
 from .calls.thread_pool import ThreadPool
@@ -247,7 +248,9 @@ class Operations:
         return self._after(After.CANCEL, name)
 
     def _after(self, what: After, name: str) -> Callable[[F], F]:
-        def register(function: F) -> F:
+        def register(function: Any = None) -> Any:
+            if function is None:  # `@reserve.undo()`, by analogy with `@operations.operation()`
+                return register
             operation = self._operations.get(name)
             if operation is None:
                 raise ValueError(
@@ -282,6 +285,14 @@ class Operations:
     def reserving_names(self) -> tuple[str, ...]:
         """The names of the operations that make reservations, sorted."""
         return tuple(name for name in sorted(self._operations) if self._operations[name].reserves)
+
+    @property
+    def async_functions(self) -> tuple[str, ...]:
+        """Names each function that is an `async def`. Empty for a subclass, which may run such functions itself."""
+        if type(self) is not Operations:
+            return ()
+        functions = (each for first in self._operations.values() for each in (first, *first.after.values()))
+        return tuple(each.name for each in functions if each.placement is None)
 
     @property
     def thread_limit(self) -> int:
@@ -366,7 +377,8 @@ class Operations:
         does not accept the arguments.
         """
         if type(self).run_after is not Operations.run_after:
-            return _overridden(lambda target: self.run_after(what, target, payload, result))
+            call = _overridden(lambda target: self.run_after(what, target, payload, result))
+            return call._replace(ignores_result=True)
         return self._call_after(what, payload, result)
 
     def _call_after(self, what: After, payload: bytes, result: bytes | None) -> Call:
@@ -393,7 +405,7 @@ class Operations:
                 )
             return after.function(target, done, **given, **left_out)
 
-        return Call(after.name, run, writes, None, after.placement)
+        return Call(after.name, run, writes, None, after.placement, ignores_result=True)
 
     def taken_back_by(self, payload: bytes) -> tuple[After, str]:
         """Returns `UNDO` or `CANCEL`, and the name of the payload's operation. Raises `Refuse` if it has neither."""
@@ -512,6 +524,12 @@ def result_of(value: object, most: int | None = None) -> bytes | None:
         advice = "; return plain data, such as a dict of the fields you need" if isinstance(error, TypeError) else ""
         if is_unconfirmed_future(value):
             advice = "; await the future, or wait for its result, because its work can still fail"
+        elif coroutines := unstarted_coroutines_in(value):
+            advice = "; an async function was called without await"
+            for coroutine in coroutines:
+                coroutine.close()
+        elif (name := exception_in(value)) is not None:
+            advice = f"; to report a failure, raise {name} instead of returning it"
         raise Refuse(f"result_not_json: {error}{advice}") from error
     if most is not None and len(text) > most:
         raise Refuse(f"result_too_large: {len(text)} bytes, but the limit is {most}")

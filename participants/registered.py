@@ -16,6 +16,7 @@ from outlast.coordinator.reading.mismatch import Mismatch
 from outlast.coordinator.reading.round_trip import builds_objects, check_bytes, check_result
 
 from .calls.call import Call
+from .calls.missing_branch import FirstParameter
 from .calls.outcomes import Refuse
 from .calls.placement import placement_of
 from .calls.running import OutsideWrites
@@ -70,6 +71,7 @@ class RegisteredFunction:
         "defaults",
         "done",
         "field_defaults",
+        "first_parameter",
         "function",
         "hears",
         "key_parameters",
@@ -101,6 +103,7 @@ class RegisteredFunction:
         self.undo_refused, self.hears = False, hears
         parameters = list(signature_of(function).parameters.values())[given:]
         hints = hints_of(function, include_extras=True)
+        self.first_parameter = FirstParameter(name, function, hints) if hears else None
         self.key_parameters = [parameter.name for parameter in parameters if _is_event_key(hints.get(parameter.name))]
         if self.key_parameters and not hears:
             raise TypeError(f"{what}: only an event handler can have a parameter of type EventKey")
@@ -174,6 +177,8 @@ class RegisteredFunction:
             data = data_of(self.name, event)
         except Malformed as error:
             raise Refuse(f"bad_payload: {error}") from error
+        if self.first_parameter is not None:
+            self.first_parameter.check(data)
         fields = field_values(data, self.kinds, self.aliases)
         return fields | dict.fromkeys(self.key_parameters, event.get("key"))
 
@@ -251,11 +256,15 @@ class RegisteredFunction:
     def followed_by(self, after: After, function: Callable[..., Any], threads: ThreadPool) -> "RegisteredFunction":
         """Wraps a compensation, confirm or cancel of this operation. Raises `TypeError` on a signature mismatch."""
         what = f"{after.value} of {self.name!r}"
-        names = list(signature_of(function).parameters)
+        parameters = signature_of(function).parameters
         if "done" in self.kinds:
             raise TypeError(f"{what}: the operation has a parameter 'done', but that name is reserved for its result")
-        if names[1:2] != ["done"]:
-            raise TypeError(f"{what}: its second parameter must be 'done', which receives the operation's result")
+        if list(parameters)[1:2] != ["done"]:
+            is_wrapper = any(each.kind is each.VAR_POSITIONAL for each in parameters.values())
+            advice = f". {_USE_WRAPS}" if is_wrapper else ""
+            raise TypeError(
+                f"{what}: its second parameter must be 'done', which receives the operation's result{advice}"
+            )
         found = RegisteredFunction(what, f"the {after.value} of {self.name}", function, threads, given=2)
         bare_hints = hints_of(self.function)  # without constraints and validators
         for name, converter in found.kinds.items():

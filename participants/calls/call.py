@@ -24,6 +24,7 @@
     returns False                                                 logs a warning, once for each function
     returns a `Refuse`, or a lazy `map` or `filter`               raises an alarm
     returns an unfinished future that the call does not await     raises an alarm (see `returned_futures`)
+    returns an exception or a function that nobody reads          raises an alarm (see `returned_values`)
 
 A function that returns `Started` has handed its step to background work, which may read the branch's names and must not
 delay the answer. Only tasks that have already run a statement are waited for then.
@@ -59,6 +60,7 @@ from .references import (
     watch_dropped_coroutines,
 )
 from .returned_futures import RETURNED_FUTURE, is_unconfirmed_future
+from .returned_values import check_ignored_result
 from .rollbacks import report_losses
 from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
 from .started import Started, check_completion
@@ -80,6 +82,7 @@ class Call(NamedTuple):
     in_batch: other events are handled on the same branch.
     is_step: the function runs a saga step, so any result other than `Started` completes that step.
     declares_started: the function's return annotation is exactly `Started`.
+    ignores_result: the function is a compensation, confirm or cancel, whose result is not encoded.
     """
 
     name: str
@@ -90,6 +93,7 @@ class Call(NamedTuple):
     in_batch: bool = False
     is_step: bool = False
     declares_started: bool = False
+    ignores_result: bool = False
 
     def run(self, branch: object, kind: str = "operation") -> Any:
         """Runs the function on a synchronous branch. Raises what the function raises, and `Refuse` for a mistake."""
@@ -103,7 +107,7 @@ class Call(NamedTuple):
             if inspect.iscoroutine(value):
                 value.close()
             if inspect.isawaitable(value):
-                raise Refuse(f"is_async: an async {kind} does nothing on SQLite")
+                raise Refuse(f"is_async: an async {kind} does nothing on SQLite; write it as a plain `def`")
             _require_complete(call, value)
         except Exception as error:  # noqa: BLE001
             call.failed = True
@@ -364,6 +368,8 @@ def _returned(planned: Call, call: RunningCall, value: object) -> Any:
     elif type(value) in (map, filter):
         what = f"returned a {type(value).__name__} object, which runs nothing until it is iterated: use a for loop"
         call.alarm(what, is_loss=True, fails_rehearsal=False)
+    elif planned.ignores_result and value is not None:
+        check_ignored_result(call, value)
     elif planned.is_step:
         check_completion(call, value, declares_started=planned.declares_started)
     if planned.check_result is not None and value is not None:

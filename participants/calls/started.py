@@ -62,7 +62,11 @@ def check_completion(call: RunningCall, value: object, *, declares_started: bool
     # With any other value, the object may have been an unused default, as in `answers.get(key, Started())`.
     lacks_return = call.created_started and value is None
     if lacks_return and declares_started:
-        raise call.fail("bad_result", "created Started() but did not return it: write `return Started()`")
+        raise call.fail(
+            "bad_result",
+            "created Started() but did not return it: write `return Started()`, and make sure that any decorator "
+            "returns the function's result",
+        )
     if lacks_return:
         call.alarm(NOT_RETURNED, is_loss=True, fails_rehearsal=False)
     elif declares_started:

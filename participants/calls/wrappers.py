@@ -40,10 +40,15 @@ def _partial_in(function: Callable[..., Any]) -> "partial[Any] | None":
 
 
 def name_of(function: Callable[..., Any]) -> str:
-    """The name of `function`, or of the function in a partial."""
-    if isinstance(function, partial) and not hasattr(function, "__name__"):
+    """The name of `function`, or of the function in a partial. Raises `TypeError` if it has none."""
+    if hasattr(function, "__name__"):
+        return function.__name__
+    if isinstance(function, partial):
         return name_of(function.func)
-    return function.__name__
+    raise TypeError(
+        f"a {type(function).__name__} object has no name, so give the operation one, as in "
+        'operations.operation("charge")(handler)'
+    )
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
@@ -56,9 +61,13 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def hints_of(function: Callable[..., Any], *, include_extras: bool = False) -> dict[str, Any]:
-    """Like `typing.get_type_hints`, also for a partial."""
+    """Like `typing.get_type_hints`, also for a partial and for a callable object."""
     if (bound := _partial_in(function)) is not None:
         return hints_of(bound.func, include_extras=include_extras)
+    # As in `inspect.signature`, an object that poses as another function does not use its own `__call__`.
+    method = inspect.getattr_static(type(function), "__call__", None)
+    if type(method) is FunctionType and not any(hasattr(function, name) for name in ("__wrapped__", "__signature__")):
+        function = method
     try:
         return typing.get_type_hints(function, include_extras=include_extras)
     except NameError as error:

@@ -41,6 +41,7 @@ with `AlreadyOpen`.
 """
 
 import asyncio
+import logging
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -68,6 +69,8 @@ from .outbox import SqliteOutbox
 from .schema import SchemaUnfit
 from .store import Store
 from .work import SqliteSettings, TransactionLost
+
+_log = logging.getLogger(__name__)
 
 __all__ = ["AlreadyOpen", "SchemaUnfit", "SqliteBranch", "SqliteManager", "SqliteSettings"]
 
@@ -139,6 +142,12 @@ class SqliteManager:
     async def open(self) -> Sequence[InDoubt]:
         """Opens the database, creates missing tables, and returns the prepared branches."""
         found = await self._call(self._open)
+        # An async compensation would otherwise be discovered only when a saga cannot finish aborting.
+        if names := self._operations.async_functions:
+            _log.warning(
+                "SQLite cannot run async functions, so these will fail with is_async: %s. Write each as a plain `def`",
+                ", ".join(names),
+            )
         self._hooks.recovered(found, self._operations.recovery_hooks())
         return found
 

@@ -181,7 +181,8 @@ async def test_a_write_with_unread_rows_does_not_prevent_a_savepoint(bench):
 async def test_a_coroutine_is_refused_as_an_operation(bench):
     for ask in (bench.prepare, bench.do):
         answer = await ask(op="later")
-        assert (type(answer), answer.reason) == (Refused, "is_async: an async operation does nothing on SQLite")
+        assert type(answer) is Refused
+        assert answer.reason == "is_async: an async operation does nothing on SQLite; write it as a plain `def`"
 
 
 @pytest.mark.parametrize("how", ["refuse", "refuse later", "raise"])

@@ -1,0 +1,87 @@
+"""A compensation, confirm or cancel does not succeed silently if its return value shows that it has failed."""
+
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+
+from outlast import Refuse
+from tests.support.any_bench import alarms, bench, mariadb_bench, on, postgres_bench, sqlite_bench
+from tests.support.roles import PAY, run_as
+
+pytest_plugins = ["tests.support.postgres", "tests.support.mariadb_fixtures"]
+
+__all__ = ["bench", "mariadb_bench", "postgres_bench", "sqlite_bench"]
+
+FOLLOWERS = ["compensation", "confirm", "cancel"]
+
+
+@dataclass
+class Envelope:
+    data: object
+
+
+@dataclass(slots=True)
+class SlottedEnvelope:
+    data: object
+
+
+async def pay(branch):
+    await branch.execute(PAY)
+
+
+@on("sqlite", "postgres", "mariadb")
+@pytest.mark.parametrize("role", FOLLOWERS)
+@pytest.mark.parametrize(
+    "wrap", [lambda work: {"ok": True, "data": work}, lambda work: [{"lines": (work,)}], Envelope, SlottedEnvelope]
+)
+async def test_a_coroutine_inside_the_result_fails_the_function(bench, role, wrap):
+    assert (await run_as(bench, role, lambda branch: wrap(pay(branch)))).startswith("not_awaited: ")
+    assert await bench.balance("ann") == 100
+
+
+@on("postgres")
+async def test_an_async_compensation_with_a_coroutine_in_its_result_is_rolled_back(bench):
+    async def work(branch):
+        await pay(branch)
+        return {"again": pay(branch)}
+
+    assert (await run_as(bench, "compensation", work)).startswith("not_awaited: ")
+    assert await bench.balance("ann") == 100
+
+
+@on("sqlite", "postgres")
+@pytest.mark.parametrize("role", FOLLOWERS)
+@pytest.mark.parametrize(
+    ("result", "alarm"),
+    [
+        (ValueError("the gateway is down"), "returned ValueError, but any return value counts as success"),
+        ((None, OSError()), "returned OSError"),
+        (Refuse, "returned Refuse"),
+        (partial(print), "returned a function without calling it"),
+    ],
+)
+async def test_a_returned_failure_raises_an_alarm(bench, caplog, role, result, alarm):
+    assert await run_as(bench, role, lambda _branch: result) is None
+    assert [alarm in each for each in alarms(caplog)] == [True]
+
+
+@on("sqlite")
+async def test_ordinary_results_raise_no_alarm(bench, caplog):
+    cycle = [Envelope({"error": None}), {1, 2}, Envelope, object()]
+    cycle.append(cycle)
+    assert await run_as(bench, "compensation", lambda _branch: cycle) is None
+    assert alarms(caplog) == []
+
+
+@on("sqlite")
+@pytest.mark.parametrize(
+    ("function", "advice"),
+    [
+        (lambda _branch: ValueError(), "raise ValueError instead of returning it"),
+        (lambda _branch: Refuse, "raise Refuse instead of returning it"),
+        (lambda branch: {"data": pay(branch)}, "an async function was called without await"),
+    ],
+)
+async def test_an_operation_with_such_a_result_is_told_the_cause(bench, function, advice):
+    assert (await run_as(bench, "operation", function)).endswith(advice)

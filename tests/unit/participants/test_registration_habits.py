@@ -1,0 +1,109 @@
+"""Plausible ways to register a function either work, or fail with a message that names the mistake."""
+
+import json
+from dataclasses import dataclass
+from decimal import Decimal
+
+import pytest
+
+from outlast import EventKey, Operations, Refuse
+from outlast.participants.operations import After
+from outlast.participants.sqlite import SqliteManager
+
+BRANCH = object()
+
+
+def deliver(handler, **data):
+    operations = Operations()
+    operations.on("placed")(handler)
+    payload = json.dumps({"op": "placed", "key": "k", "data": data}).encode()
+    return operations.call_step(payload, undoable=False).run(BRANCH)
+
+
+def expects_a_field(order_id: int | None):
+    return order_id
+
+
+def expects_the_key(order: EventKey):
+    return [order for _ in range(1)]
+
+
+@pytest.mark.parametrize("handler", [expects_a_field, expects_the_key])
+def test_a_handler_without_a_branch_parameter_does_not_consume_the_event(handler):
+    with pytest.raises(Refuse, match=r"bad_arguments: the handler of 'placed' .* Add a `branch` parameter before it"):
+        deliver(handler, order_id=7)
+
+
+def test_an_unannotated_first_parameter_that_matches_a_field_only_causes_a_warning(caplog):
+    assert deliver(lambda tx: tx, tx="a hash") is BRANCH
+    assert "receives the branch in its first parameter, tx" in caplog.text
+
+
+def test_handlers_that_work_are_not_reported(caplog):
+    def ignores_it(order_id: int):
+        return "handled"
+
+    assert deliver(ignores_it, order_id=7) == "handled"
+    assert deliver(lambda branch: branch, branch="of a bank") is BRANCH
+    assert deliver(lambda tx: tx, order_id=7) is BRANCH
+    assert caplog.text == ""
+
+
+@dataclass
+class Charge:
+    rate: Decimal
+
+    def __call__(self, _branch, amount: Decimal):
+        return amount * self.rate
+
+
+class AsyncCharge:
+    async def __call__(self, _branch, amount: Decimal):
+        return amount * 2
+
+
+@pytest.mark.parametrize("handler", [Charge(Decimal(2)), AsyncCharge()])
+async def test_a_callable_object_is_an_operation(handler):
+    operations = Operations()
+    operations.operation("charge")(handler)
+    assert await operations.call(b'{"op": "charge", "amount": "1.10"}').run_async(BRANCH, 60) == Decimal("2.20")
+
+
+def test_a_callable_object_needs_a_name():
+    with pytest.raises(TypeError, match="a Charge object has no name, so give the operation one"):
+        Operations().operation(Charge(Decimal(2)))
+
+
+def test_undo_may_be_written_with_parentheses():
+    operations = Operations()
+
+    @operations.operation
+    def charge(_branch):
+        pass
+
+    @charge.undo()
+    def refund(_branch, done):
+        return done
+
+    assert operations.call_after(After.UNDO, b'{"op": "charge"}', b"7").run(BRANCH) == 7
+
+
+def test_a_compensation_under_a_decorator_without_wraps_is_told_to_use_it():
+    operations = Operations()
+    operations.operation("charge")(lambda _branch: None)
+    with pytest.raises(TypeError, match=r"add functools\.wraps"):
+        operations.undo("charge")(lambda *_arguments, **_options: None)
+
+
+async def test_sqlite_names_async_functions_when_it_opens(tmp_path, caplog):
+    operations = Operations()
+    operations.operation("charge")(lambda _branch: None)
+
+    @operations.undo("charge")
+    async def refund(_branch, done):
+        return done
+
+    manager = SqliteManager(tmp_path / "shop.db", operations)
+    await manager.open()
+    await manager.close()
+    assert "these will fail with is_async: the undo of charge. " in caplog.text
