@@ -75,6 +75,7 @@ from outlast.coordinator.reading.renamed_fields import renamed_fields
 
 from .calls.batch_call import BatchCall
 from .calls.call import Call
+from .calls.missing_branch import FirstParameter
 from .calls.outcomes import Refuse as Refuse  # noqa: PLC0414  # applications import it from here
 from .calls.returned_futures import is_unconfirmed_future
 from .calls.returned_values import exception_in, unstarted_coroutines_in
@@ -201,6 +202,7 @@ class Operations:
             self._operations[topic] = RegisteredFunction(
                 f"the handler of {topic!r}", topic, self._adapted(function), self._threads, hears=True
             )
+            self._operations[topic].first_parameter = FirstParameter(topic, function)
             self._unchecked.append(function)
             if batch:
                 self._batched[batch_operation(topic)] = self._operations[topic]

@@ -103,7 +103,8 @@ class RegisteredFunction:
         self.undo_refused, self.hears = False, hears
         parameters = list(signature_of(function).parameters.values())[given:]
         hints = hints_of(function, include_extras=True)
-        self.first_parameter = FirstParameter(name, function, hints) if hears else None
+        self.first_parameter: FirstParameter | None = None
+        """Only for a handler."""
         self.key_parameters = [parameter.name for parameter in parameters if _is_event_key(hints.get(parameter.name))]
         if self.key_parameters and not hears:
             raise TypeError(f"{what}: only an event handler can have a parameter of type EventKey")

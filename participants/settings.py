@@ -1,7 +1,7 @@
 """The settings of a participant's server. Every limit has a name, and the relations between limits are validated."""
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, is_dataclass
 from pathlib import Path
 from typing import TypeVar
 from urllib.parse import urlsplit
@@ -157,12 +157,13 @@ def settings_or_default(settings: object, kind: type[_Settings]) -> _Settings:
         return settings
     if settings is kind:
         raise TypeError(f"settings must be an instance, not the class itself: write {kind.__name__}()")
-    message = f"settings must be a {kind.__name__}, not {type(settings).__name__}"
+    given = f"the class {settings.__name__}" if isinstance(settings, type) else type(settings).__name__
+    message = f"settings must be a {kind.__name__}, not {given}"
     if isinstance(settings, dict):
         message += f": write {kind.__name__}(**settings)"
     elif isinstance(settings, ServerSettings):
         message += ": pass ServerSettings to the server that serves this manager, as in run(manager, settings=...)"
-    elif kind is ServerSettings:
+    elif kind is ServerSettings and is_dataclass(settings):
         message += ": pass a database's settings to its manager's constructor"
     raise TypeError(message)
 

@@ -5,52 +5,65 @@ Its first parameter would receive the branch in place of the event's field, and 
 
 import inspect
 import logging
-from collections.abc import Callable, Collection, Mapping
-from datetime import date, datetime
+from collections.abc import Callable, Collection
+from datetime import date
 from decimal import Decimal
+from enum import Enum
 from typing import Any, Final
 from uuid import UUID
 
-from outlast.coordinator.reading.annotations import bare_types
+from outlast.coordinator.reading.annotations import bare_types, class_of, is_pydantic
 
 from ..events.event import EventKey
 from .outcomes import Refuse
 from .variable_loads import loads_in
-from .wrappers import signature_of
+from .wrappers import hints_of, is_decorated, signature_of
 
 _log = logging.getLogger(__name__)
 
-_FIELD_TYPES: Final = (str, int, float, bool, Decimal, UUID, date, datetime)
-"""No resource manager passes one of these as the branch."""
+_FIELD_TYPES: Final = (str, int, float, Decimal, UUID, date, Enum, list, tuple, set, dict)
+"""None of Outlast's resource managers passes one of these as the branch."""
 
 
 class FirstParameter:
     """The parameter of a handler that receives the branch."""
 
-    def __init__(self, topic: str, function: Callable[..., Any], hints: Mapping[str, Any]) -> None:
+    def __init__(self, topic: str, function: Callable[..., Any]) -> None:
         self._topic = topic
         self._name = next(iter(signature_of(function).parameters), "branch")
-        hint = hints.get(self._name)
+        hint = hints_of(function).get(self._name)
         self._is_suspect = self._name != "branch" and _is_read(self._name, function)
         self._is_annotated = hint is not None
         self._is_key = hint is EventKey
-        self._has_field_type = any(kind in _FIELD_TYPES for kind in bare_types(hint))
+        self._expects_data = self._is_key or any(map(_is_field_type, bare_types(hint)))
+        self._is_decorated = is_decorated(function)
         self._has_warned = False
 
     def check(self, fields: Collection[str]) -> None:
         """Raises `Refuse` if the handler clearly expects the event's key, or one of these fields, in this parameter."""
-        if not self._is_suspect or not (self._is_key or self._name in fields):
+        if not self._is_suspect:
             return
-        mistake = (
-            f"the handler of {self._topic!r} receives the branch in its first parameter, {self._name}, instead of the "
-            f"event's {'key' if self._is_key else 'field of that name'}. Add a `branch` parameter before it"
-        )
-        if self._is_key or self._has_field_type:
-            raise Refuse(f"bad_arguments: {mistake}")
-        # Without an annotation, a parameter such as `tx` may be meant for the branch, and match a field by chance.
-        if not self._is_annotated and not self._has_warned:
+        is_in_event = self._is_key or self._name in fields
+        if is_in_event and self._expects_data and not self._is_decorated:
+            raise Refuse(
+                f"bad_arguments: the handler of {self._topic!r} receives the branch in its first parameter, "
+                f"{self._name}, instead of the event's {'key' if self._is_key else 'field of that name'}. Add a "
+                "`branch` parameter before it"
+            )
+        # A decorator may replace the branch with another value, and a name such as `tx` may match a field by chance.
+        if not self._has_warned and (self._expects_data or (is_in_event and not self._is_annotated)):
             self._has_warned = True
-            _log.warning("%s. If %s is meant for the branch, ignore this warning", mistake, self._name)
+            _log.warning(
+                "the handler of %r may lack its `branch` parameter: Outlast passes the branch as the first argument, "
+                "but the first parameter, %s, seems to expect data from the event. If so, add `branch` before it",
+                self._topic,
+                self._name,
+            )
+
+
+def _is_field_type(hint: Any) -> bool:
+    kind = class_of(hint)
+    return is_pydantic(hint) or (isinstance(kind, type) and issubclass(kind, _FIELD_TYPES))
 
 
 def _is_read(variable: str, function: Callable[..., Any]) -> bool:

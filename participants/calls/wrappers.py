@@ -4,6 +4,7 @@ import inspect
 import logging
 import typing
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from types import FunctionType, MethodType
 from typing import Any, Final
@@ -46,7 +47,7 @@ def name_of(function: Callable[..., Any]) -> str:
     if isinstance(function, partial):
         return name_of(function.func)
     raise TypeError(
-        f"a {type(function).__name__} object has no name, so give the operation one, as in "
+        f"an instance of {type(function).__name__} has no name, so give the operation one, as in "
         'operations.operation("charge")(handler)'
     )
 
@@ -64,10 +65,12 @@ def hints_of(function: Callable[..., Any], *, include_extras: bool = False) -> d
     """Like `typing.get_type_hints`, also for a partial and for a callable object."""
     if (bound := _partial_in(function)) is not None:
         return hints_of(bound.func, include_extras=include_extras)
-    # As in `inspect.signature`, an object that poses as another function does not use its own `__call__`.
-    method = inspect.getattr_static(type(function), "__call__", None)
-    if type(method) is FunctionType and not any(hasattr(function, name) for name in ("__wrapped__", "__signature__")):
-        function = method
+    if (method := _call_method_of(function)) is not None:
+        hints = hints_of(method, include_extras=include_extras)
+        # A wrapper may annotate the parameters that the method does not. An object alone has no annotations to read.
+        with suppress(TypeError, NameError):
+            hints = typing.get_type_hints(function, include_extras=include_extras) | hints
+        return hints
     try:
         return typing.get_type_hints(function, include_extras=include_extras)
     except NameError as error:
@@ -75,6 +78,21 @@ def hints_of(function: Callable[..., Any], *, include_extras: bool = False) -> d
             f"cannot evaluate the annotations of {getattr(function, '__qualname__', function)}: {error}. Outlast reads"
             " them at run time, so define or import that name at the top of the module, outside `if TYPE_CHECKING:`"
         ) from error
+
+
+def _call_method_of(function: Callable[..., Any]) -> FunctionType | None:
+    """The `__call__` method that gives `function` its signature. None if an object poses as another function."""
+    inner = inspect.unwrap(function)
+    method = inspect.getattr_static(type(inner), "__call__", None)
+    if type(method) is not FunctionType or "__annotations__" in getattr(inner, "__dict__", ()):
+        return None
+    parameters = list(inspect.signature(method).parameters)[1:]
+    return method if parameters == list(inspect.signature(function).parameters) else None
+
+
+def is_decorated(function: Callable[..., Any]) -> bool:
+    """Whether a wrapper stands between the caller and `function`, and so could replace its arguments."""
+    return bool(_decorators_of(function))
 
 
 def has_only_decorators_of(function: Callable[..., Any], other: Callable[..., Any]) -> bool:

@@ -1,9 +1,12 @@
 """A compensation, confirm or cancel does not succeed silently if its return value shows that it has failed."""
 
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
+from pydantic import BaseModel
 
 from outlast import Refuse
 from tests.support.any_bench import alarms, bench, mariadb_bench, on, postgres_bench, sqlite_bench
@@ -25,6 +28,13 @@ class Envelope:
 class SlottedEnvelope:
     data: object
 
+    def __getattr__(self, name):
+        raise KeyError(name)
+
+
+class ModelEnvelope(BaseModel):
+    data: object
+
 
 async def pay(branch):
     await branch.execute(PAY)
@@ -33,7 +43,15 @@ async def pay(branch):
 @on("sqlite", "postgres", "mariadb")
 @pytest.mark.parametrize("role", FOLLOWERS)
 @pytest.mark.parametrize(
-    "wrap", [lambda work: {"ok": True, "data": work}, lambda work: [{"lines": (work,)}], Envelope, SlottedEnvelope]
+    "wrap",
+    [
+        lambda work: {"ok": True, "data": work},
+        lambda work: [{"lines": (work,)}],
+        Envelope,
+        SlottedEnvelope,
+        lambda work: ModelEnvelope(data=work),
+        lambda work: SimpleNamespace(data=work),
+    ],
 )
 async def test_a_coroutine_inside_the_result_fails_the_function(bench, role, wrap):
     assert (await run_as(bench, role, lambda branch: wrap(pay(branch)))).startswith("not_awaited: ")
@@ -55,9 +73,9 @@ async def test_an_async_compensation_with_a_coroutine_in_its_result_is_rolled_ba
 @pytest.mark.parametrize(
     ("result", "alarm"),
     [
-        (ValueError("the gateway is down"), "returned ValueError, but any return value counts as success"),
-        ((None, OSError()), "returned OSError"),
-        (Refuse, "returned Refuse"),
+        (ValueError("the gateway is down"), "has the exception ValueError in its return value"),
+        ((None, OSError()), "has the exception OSError"),
+        (Refuse, "has the exception Refuse"),
         (partial(print), "returned a function without calling it"),
     ],
 )
@@ -67,8 +85,15 @@ async def test_a_returned_failure_raises_an_alarm(bench, caplog, role, result, a
 
 
 @on("sqlite")
+async def test_a_coroutine_that_does_not_hold_the_branch_raises_an_alarm(bench, caplog):
+    with closing(pay(None)) as coroutine:
+        assert await run_as(bench, "compensation", lambda _branch: {"sent": coroutine}) is None
+    assert ["called pay() without await" in each for each in alarms(caplog)] == [True]
+
+
+@on("sqlite")
 async def test_ordinary_results_raise_no_alarm(bench, caplog):
-    cycle = [Envelope({"error": None}), {1, 2}, Envelope, object()]
+    cycle = [Envelope({"error": None}), {1, 2}, {"retry_on": (OSError,)}, SlottedEnvelope(1), object()]
     cycle.append(cycle)
     assert await run_as(bench, "compensation", lambda _branch: cycle) is None
     assert alarms(caplog) == []

@@ -3,6 +3,7 @@
 import json
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import update_wrapper, wraps
 
 import pytest
 
@@ -28,7 +29,11 @@ def expects_the_key(order: EventKey):
     return [order for _ in range(1)]
 
 
-@pytest.mark.parametrize("handler", [expects_a_field, expects_the_key])
+def expects_a_list(order_id: list[int]):
+    return order_id
+
+
+@pytest.mark.parametrize("handler", [expects_a_field, expects_the_key, expects_a_list])
 def test_a_handler_without_a_branch_parameter_does_not_consume_the_event(handler):
     with pytest.raises(Refuse, match=r"bad_arguments: the handler of 'placed' .* Add a `branch` parameter before it"):
         deliver(handler, order_id=7)
@@ -36,7 +41,15 @@ def test_a_handler_without_a_branch_parameter_does_not_consume_the_event(handler
 
 def test_an_unannotated_first_parameter_that_matches_a_field_only_causes_a_warning(caplog):
     assert deliver(lambda tx: tx, tx="a hash") is BRANCH
-    assert "receives the branch in its first parameter, tx" in caplog.text
+    assert "the first parameter, tx, seems to expect data from the event" in caplog.text
+
+
+def test_a_decorator_may_replace_the_branch_with_a_value():
+    @wraps(expects_a_field)
+    def wrapper(_branch):
+        return expects_a_field(8)
+
+    assert deliver(wrapper, order_id=7) == 8
 
 
 def test_handlers_that_work_are_not_reported(caplog):
@@ -62,7 +75,39 @@ class AsyncCharge:
         return amount * 2
 
 
-@pytest.mark.parametrize("handler", [Charge(Decimal(2)), AsyncCharge()])
+class Forwarding:
+    def __init__(self, function):
+        self.function = function
+
+    def __getattr__(self, name):
+        return getattr(self.function, name)
+
+    def __call__(self, *arguments, **options):
+        return self.function(*arguments, **options)
+
+
+def double(_branch, amount: Decimal):
+    return amount * 2
+
+
+def decorated(function):
+    @wraps(function)
+    def wrapper(*arguments, **options):
+        return function(*arguments, **options)
+
+    return wrapper
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [
+        Charge(Decimal(2)),
+        AsyncCharge(),
+        decorated(Charge(Decimal(2))),
+        update_wrapper(Forwarding(AsyncCharge()), AsyncCharge()),
+        Forwarding(double),
+    ],
+)
 async def test_a_callable_object_is_an_operation(handler):
     operations = Operations()
     operations.operation("charge")(handler)
@@ -70,7 +115,7 @@ async def test_a_callable_object_is_an_operation(handler):
 
 
 def test_a_callable_object_needs_a_name():
-    with pytest.raises(TypeError, match="a Charge object has no name, so give the operation one"):
+    with pytest.raises(TypeError, match="an instance of Charge has no name, so give the operation one"):
         Operations().operation(Charge(Decimal(2)))
 
 
