@@ -32,7 +32,7 @@ _ENDS: Final = {
     "committed": ("already committed", FAILED),
     "refused": FAILURES["refused"],
     "closing": ("not cancelled yet, because the pivot may be done", UNKNOWN),
-    "retryable": ("already aborted, but may be retried", UNKNOWN),
+    "retryable": ("aborted, but may be retried", UNKNOWN),
     "unanswered": FAILURES["unanswered"],
 }
 """The possible results of an abort, each with its description and exit status."""
@@ -117,14 +117,17 @@ def _check_latest_attempt(key: str, latest: Mapping[str, Any], selected: str) ->
         return complain(
             f"the submission with the key {key!r} has committed: its client tried again as {latest['gid']}", FAILED
         )
-    if latest.get("retryable") or (is_later and latest["decision"] is None):
-        return complain(
-            f"the submission with the key {key!r} may still commit: an attempt had already failed with a retryable "
-            "error, so its client may try again. Stop the client, and then check the outcome with "
-            f"`outlast tx show {shlex.quote(key)}`",
-            UNKNOWN,
-        )
-    return OK
+    if latest.get("retryable"):
+        why = _retry_warning(latest)
+    elif is_later and latest["decision"] is None:
+        why = f"its client has already started another attempt, {latest['gid']}"
+    else:
+        return OK
+    return complain(
+        f"the submission with the key {key!r} may still commit: {why}. Stop the client, and then check the outcome "
+        f"with `outlast tx show {shlex.quote(key)}`",
+        UNKNOWN,
+    )
 
 
 async def _find(names: dict[str, str], filters: Mapping[str, str], _: argparse.Namespace, caller: Caller) -> int:
@@ -194,8 +197,9 @@ def _event_advice(txn: dict[str, Any]) -> str:
 def _warn_of_retry(arguments: argparse.Namespace, txn: Mapping[str, Any]) -> None:
     """Keys get a stricter check, from `_confirm_keys`."""
     if txn.get("retryable") and txn["gid"] not in arguments.selected_by_key:
-        complain(
-            f"{txn['gid']} had already been aborted by a temporary failure, so its client may try again. To "
-            "abort the latest attempt, use --key",
-            OK,
-        )
+        complain(f"{_retry_warning(txn)}. To abort the latest attempt, use --key", OK)
+
+
+def _retry_warning(txn: Mapping[str, Any]) -> str:
+    """Names no cause, because this command's own abort is retryable if an application is still inside its block."""
+    return f"{txn['gid']} is aborted, but it is marked retryable, so its client may try again"

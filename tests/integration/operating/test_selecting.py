@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from outlast import Branch, EventKey, Operations, Refuse, Saga, Started, SyncClient, testing
+from outlast import Branch, EventKey, Operations, Refuse, Saga, Started, SyncClient, TransactionAborted, testing
 from outlast.cluster.cli import main
 from outlast.cluster.commands.tx import abort
 from outlast.cluster.local import in_process
@@ -140,6 +140,14 @@ def test_a_key_leads_to_the_latest_attempt_of_its_submission(client, tx, capsys)
     assert tx("show", "order-17/try-2").startswith(f"{latest} ")
     assert tx("abort", "--key", "order-17").startswith(f"{latest} ")
     assert (client.get(latest).decision, client.get(latest).retryable) == ("abort", False)
+
+
+def test_aborting_a_running_block_warns_of_a_retry_without_blaming_a_failure(client, tx):
+    with pytest.raises(TransactionAborted) as caught, client.transaction(key="order-17") as block:
+        warning = tx("abort", "--key", "order-17", status=3)
+    assert caught.value.retryable
+    assert f"may still commit: {block.gid} is aborted, but it is marked retryable" in warning
+    assert "fail" not in warning
 
 
 def test_aborting_several_keys_names_those_that_a_client_may_retry(client, capsys):
