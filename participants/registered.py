@@ -263,6 +263,8 @@ class RegisteredFunction:
         if list(parameters)[1:2] != ["done"]:
             is_wrapper = any(each.kind is each.VAR_POSITIONAL for each in parameters.values())
             advice = f". {_USE_WRAPS}" if is_wrapper else ""
+            if list(parameters)[:1] == ["done"]:
+                advice = ". Add a `branch` parameter before it"
             raise TypeError(
                 f"{what}: its second parameter must be 'done', which receives the operation's result{advice}"
             )

@@ -177,11 +177,12 @@ def leads_to(level: Sequence[object], wanted: Sequence[object], barrier: object 
     for _ in range(_DEPTH):
         if not identities.isdisjoint(map(id, level)):
             return True
-        level = [inner for each in level if each is not barrier for inner in _inside(each)]
+        level = [inner for each in level if each is not barrier for inner in referents_of(each)]
     return not identities.isdisjoint(map(id, level))
 
 
-def _inside(holder: object) -> Sequence[object]:
+def referents_of(holder: object) -> Sequence[object]:
+    """The objects that `holder` refers to. Empty for an object that leads to the whole process."""
     # By type, because `isinstance` would evaluate a lazy proxy, such as Django's `request.user`.
     kind: Any = type(holder)
     if issubclass(kind, _SHARED):

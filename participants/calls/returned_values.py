@@ -4,48 +4,76 @@ Nobody reads the result of a compensation, confirm or cancel, so nothing else wo
 """
 
 import gc
-from collections.abc import Coroutine, Iterable, Iterator
+import inspect
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from functools import partial
 from itertools import islice
-from types import CoroutineType, FunctionType, MethodType, SimpleNamespace
+from types import CoroutineType, FunctionType, GeneratorType, MethodType, SimpleNamespace
 from typing import Any, Final
 
 from .new_tasks import is_unstarted
-from .references import holds, never_awaited
+from .references import holds, never_awaited, referents_of
+from .returned_futures import RETURNED_FUTURE, is_unconfirmed_future
 from .running import RunningCall
 
 _PARTS_LIMIT: Final = 10_000
 """How many parts of a value are examined. The limit also ends the search in a value that contains itself."""
 
-_RECORD_MARKS: Final = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_validator__")
-"""The attributes of dataclasses, attrs classes and Pydantic models. Other objects can lead to the whole process."""
+_OBJECTS_LIMIT: Final = 500
+"""The same limit for a search through objects of any class. It is lower, because an ORM object leads to thousands."""
+
+_RECORD_MARKS: Final = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_validator__", "__struct_fields__")
+"""The attributes of dataclasses, attrs classes, Pydantic models and msgspec structs."""
+
+_RESULT_CLASSES: Final = frozenset({"Result", "Err", "Failure"})
+"""The usual names of classes that wrap an error. In other classes, an exception may be unrelated to this call."""
 
 
 def check_ignored_result(call: RunningCall, value: object) -> None:
     """Raises `Refuse` if `value` holds work on the branch that never ran. Other mistakes raise an alarm."""
-    for coroutine in unstarted_coroutines_in(value):
+    parts = list(_parts_of(value))
+    # A coroutine that holds the branch cannot be unrelated to this call, so search objects of any class for one.
+    for coroutine in _unstarted([*parts, *_breadth_first(value, referents_of, _OBJECTS_LIMIT)]):
         if holds(coroutine, (call.branch, *call.lent)):
             never_awaited(call, coroutine)
             coroutine.close()
-        else:
-            call.unawaited = call.unawaited or getattr(coroutine, "__qualname__", "a coroutine")
     if call.mistake is not None:
         raise call.mistake
-    # Only an alarm, because the function may have handled the error, as for a refund that was already made.
+    for coroutine in _unstarted(parts):
+        call.unawaited = call.unawaited or getattr(coroutine, "__qualname__", "a coroutine")
+    if (what := _sign_of_failure(value, parts[1:])) is not None:
+        call.alarm(what, is_loss=True, fails_rehearsal=False)
+
+
+def _sign_of_failure(value: object, nested: list[object]) -> str | None:
+    """The text of an alarm. These signs prove nothing: the function may have handled an error, or not need the work."""
     if (name := exception_in(value)) is not None:
-        what = (
+        return (
             f"has the exception {name} in its return value, but any return value counts as success. Check the data. "
-            "To report a failure, raise the exception"
+            "To report a failure, raise the exception. If you have handled it, leave it out of the return value"
         )
-        call.alarm(what, is_loss=True, fails_rehearsal=False)
-    elif type(value) in (FunctionType, MethodType, partial):
-        what = "returned a function without calling it, so that function did not run. Check the data"
-        call.alarm(what, is_loss=True, fails_rehearsal=False)
+    if type(value) in (FunctionType, MethodType, partial):
+        return "returned a function without calling it, so that function did not run. Check the data"
+    if any(map(is_unconfirmed_future, nested)):
+        return RETURNED_FUTURE
+    if any(map(_is_lazy, nested)):
+        return "has a generator, map or filter in its return value, which runs nothing until it is iterated: use a list"
+    return None
+
+
+def _is_lazy(part: object) -> bool:
+    if type(part) is GeneratorType:
+        return inspect.getgeneratorstate(part) == inspect.GEN_CREATED
+    return type(part) in (map, filter)
 
 
 def unstarted_coroutines_in(value: object) -> list[Coroutine[Any, Any, Any]]:
     """The coroutines in `value` that nothing has awaited."""
-    return [part for part in _parts_of(value) if type(part) is CoroutineType and is_unstarted(part)]
+    return _unstarted(_parts_of(value))
+
+
+def _unstarted(parts: Iterable[object]) -> list[Coroutine[Any, Any, Any]]:
+    return [part for part in parts if type(part) is CoroutineType and is_unstarted(part)]
 
 
 def exception_in(value: object) -> str | None:
@@ -55,11 +83,16 @@ def exception_in(value: object) -> str | None:
 
 
 def _parts_of(value: object) -> Iterator[object]:
-    """Yields `value` and its nested items, breadth first."""
+    """Yields `value` and the items of its nested collections and records."""
+    return _breadth_first(value, _items_of, _PARTS_LIMIT)
+
+
+def _breadth_first(value: object, items_of: Callable[[object], Iterable[object]], limit: int) -> Iterator[object]:
     parts = [value]
     for part in parts:
         yield part
-        parts.extend(islice(_items_of(part), _PARTS_LIMIT - len(parts)))
+        if len(parts) < limit:
+            parts.extend(islice(items_of(part), limit - len(parts)))
 
 
 def _items_of(value: Any) -> Iterable[object]:
@@ -71,4 +104,4 @@ def _items_of(value: Any) -> Iterable[object]:
         if issubclass(kind, collection):
             return collection.__iter__(value)
     is_record = kind is SimpleNamespace or any(name in vars(each) for each in kind.__mro__ for name in _RECORD_MARKS)
-    return gc.get_referents(value) if is_record else ()
+    return gc.get_referents(value) if is_record or kind.__name__ in _RESULT_CLASSES else ()

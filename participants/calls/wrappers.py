@@ -66,11 +66,7 @@ def hints_of(function: Callable[..., Any], *, include_extras: bool = False) -> d
     if (bound := _partial_in(function)) is not None:
         return hints_of(bound.func, include_extras=include_extras)
     if (method := _call_method_of(function)) is not None:
-        hints = hints_of(method, include_extras=include_extras)
-        # A wrapper may annotate the parameters that the method does not. An object alone has no annotations to read.
-        with suppress(TypeError, NameError):
-            hints = typing.get_type_hints(function, include_extras=include_extras) | hints
-        return hints
+        return _hints_of_object(function, method, include_extras)
     try:
         return typing.get_type_hints(function, include_extras=include_extras)
     except NameError as error:
@@ -78,6 +74,21 @@ def hints_of(function: Callable[..., Any], *, include_extras: bool = False) -> d
             f"cannot evaluate the annotations of {getattr(function, '__qualname__', function)}: {error}. Outlast reads"
             " them at run time, so define or import that name at the top of the module, outside `if TYPE_CHECKING:`"
         ) from error
+
+
+def _hints_of_object(function: Callable[..., Any], method: FunctionType, include_extras: bool) -> dict[str, Any]:
+    """The annotations of an object's `__call__` method, and those of the object itself, such as a wrapper's."""
+    own = None
+    with suppress(TypeError, NameError):  # most objects have no annotations to read
+        own = typing.get_type_hints(function, include_extras=include_extras)
+    try:
+        return (own or {}) | hints_of(method, include_extras=include_extras)
+    except NameError:
+        # Version 0.2.0 read only the object's annotations. They suffice if no field of the payload needs the method's.
+        fields = list(inspect.signature(function).parameters)[1:]
+        if own is None or not {*fields} <= {*own, "done"}:
+            raise
+        return own
 
 
 def _call_method_of(function: Callable[..., Any]) -> FunctionType | None:

@@ -1,10 +1,12 @@
 """A compensation, confirm or cancel does not succeed silently if its return value shows that it has failed."""
 
+from concurrent.futures import Future
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from pydantic import BaseModel
 
@@ -36,6 +38,19 @@ class ModelEnvelope(BaseModel):
     data: object
 
 
+class StructEnvelope(msgspec.Struct):
+    data: object
+
+
+class Box:
+    def __init__(self, data):
+        self.data = data
+
+
+class Err(Box):
+    pass
+
+
 async def pay(branch):
     await branch.execute(PAY)
 
@@ -51,6 +66,8 @@ async def pay(branch):
         SlottedEnvelope,
         lambda work: ModelEnvelope(data=work),
         lambda work: SimpleNamespace(data=work),
+        StructEnvelope,
+        lambda work: Box({"inner": Box(work)}),
     ],
 )
 async def test_a_coroutine_inside_the_result_fails_the_function(bench, role, wrap):
@@ -76,6 +93,11 @@ async def test_an_async_compensation_with_a_coroutine_in_its_result_is_rolled_ba
         (ValueError("the gateway is down"), "has the exception ValueError in its return value"),
         ((None, OSError()), "has the exception OSError"),
         (Refuse, "has the exception Refuse"),
+        (StructEnvelope(OSError()), "has the exception OSError"),
+        (Err(OSError()), "has the exception OSError"),
+        ({"refund": Future()}, "returned a future without waiting for it"),
+        ({"refunds": (each for each in [1])}, "has a generator, map or filter in its return value"),
+        ({"refunds": map(str, [1])}, "has a generator, map or filter in its return value"),
         (partial(print), "returned a function without calling it"),
     ],
 )
@@ -94,7 +116,9 @@ async def test_a_coroutine_that_does_not_hold_the_branch_raises_an_alarm(bench, 
 @on("sqlite")
 async def test_ordinary_results_raise_no_alarm(bench, caplog):
     cycle = [Envelope({"error": None}), {1, 2}, {"retry_on": (OSError,)}, SlottedEnvelope(1), object()]
-    cycle.append(cycle)
+    finished = Future()
+    finished.set_result(None)
+    cycle += [cycle, Box(OSError("from an earlier call")), finished]
     assert await run_as(bench, "compensation", lambda _branch: cycle) is None
     assert alarms(caplog) == []
 

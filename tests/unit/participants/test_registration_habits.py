@@ -1,15 +1,21 @@
 """Plausible ways to register a function either work, or fail with a message that names the mistake."""
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import update_wrapper, wraps
+from typing import TYPE_CHECKING, Any, Literal
 
+import msgspec
 import pytest
 
 from outlast import EventKey, Operations, Refuse
 from outlast.participants.operations import After
 from outlast.participants.sqlite import SqliteManager
+
+if TYPE_CHECKING:
+    from outlast.participants.sqlite import SqliteBranch
 
 BRANCH = object()
 
@@ -29,11 +35,25 @@ def expects_the_key(order: EventKey):
     return [order for _ in range(1)]
 
 
-def expects_a_list(order_id: list[int]):
-    return order_id
+def expects(annotation):
+    def handler(order_id: annotation):
+        return order_id
+
+    return handler
 
 
-@pytest.mark.parametrize("handler", [expects_a_field, expects_the_key, expects_a_list])
+class OrderStruct(msgspec.Struct):
+    number: int
+
+
+@dataclass
+class Order:
+    number: int
+
+
+@pytest.mark.parametrize(
+    "handler", [expects_a_field, expects_the_key, *map(expects, [list[int], Sequence[int], Literal[7], OrderStruct])]
+)
 def test_a_handler_without_a_branch_parameter_does_not_consume_the_event(handler):
     with pytest.raises(Refuse, match=r"bad_arguments: the handler of 'placed' .* Add a `branch` parameter before it"):
         deliver(handler, order_id=7)
@@ -42,6 +62,12 @@ def test_a_handler_without_a_branch_parameter_does_not_consume_the_event(handler
 def test_an_unannotated_first_parameter_that_matches_a_field_only_causes_a_warning(caplog):
     assert deliver(lambda tx: tx, tx="a hash") is BRANCH
     assert "the first parameter, tx, seems to expect data from the event" in caplog.text
+
+
+@pytest.mark.parametrize("handler", [expects(Order), expects(Any), lambda event: event])
+def test_a_first_parameter_that_could_also_be_a_branch_causes_a_warning(handler, caplog):
+    assert deliver(handler, order_id=7) is BRANCH
+    assert "the handler of 'placed' may lack its `branch` parameter" in caplog.text
 
 
 def test_a_decorator_may_replace_the_branch_with_a_value():
@@ -56,6 +82,10 @@ def test_handlers_that_work_are_not_reported(caplog):
     def ignores_it(order_id: int):
         return "handled"
 
+    def on_a_custom_branch(context: Order):
+        return context
+
+    assert deliver(on_a_custom_branch, order_id=7) is BRANCH
     assert deliver(ignores_it, order_id=7) == "handled"
     assert deliver(lambda branch: branch, branch="of a bank") is BRANCH
     assert deliver(lambda tx: tx, order_id=7) is BRANCH
@@ -117,6 +147,40 @@ async def test_a_callable_object_is_an_operation(handler):
 def test_a_callable_object_needs_a_name():
     with pytest.raises(TypeError, match="an instance of Charge has no name, so give the operation one"):
         Operations().operation(Charge(Decimal(2)))
+
+
+@dataclass
+class Refund:
+    label: str
+
+    def __call__(self, _branch: "SqliteBranch", done):
+        return [self.label, done]
+
+
+def test_a_callable_object_without_fields_may_import_its_annotations_for_type_checking_only():
+    operations = Operations()
+    operations.operation("charge")(lambda _branch: None)
+    operations.undo("charge")(Refund("refund"))
+    assert operations.call_after(After.UNDO, b'{"op": "charge"}', b"7").run(BRANCH) == ["refund", 7]
+
+
+def test_a_callable_object_with_fields_is_told_which_annotation_is_undefined():
+    @dataclass
+    class Pay:
+        label: str
+
+        def __call__(self, _branch: "SqliteBranch", cents: int):
+            return cents
+
+    with pytest.raises(NameError, match="name 'SqliteBranch' is not defined"):
+        Operations().operation("pay")(Pay("pay"))
+
+
+def test_a_compensation_without_a_branch_parameter_is_told_to_add_one():
+    operations = Operations()
+    operations.operation("charge")(lambda _branch: None)
+    with pytest.raises(TypeError, match="Add a `branch` parameter before it"):
+        operations.undo("charge")(lambda done: done)
 
 
 def test_undo_may_be_written_with_parentheses():
