@@ -9,9 +9,9 @@ from .findings import Finding, Severity, finding
 
 _REMEDIES: Final[Mapping[Cause, str]] = {
     Cause.DATABASE_UNREACHABLE: (
-        "look up the exact error in the participant's log: the database may be down, unreachable or waiting for a "
-        "synchronous standby, it may have two primaries, or the DSN may have an outdated host or password. "
-        "A participant of a database server reconnects automatically, but must be "
+        "look up the exact error in the participant's log: the database may be down, unreachable, read-only or "
+        "waiting for a synchronous standby, it may have two primaries, or the DSN may have an outdated host or "
+        "password. A participant of a database server reconnects automatically, but must be "
         "restarted to use a new DSN. Saga steps and events are then retried within a minute, and this finding may "
         "remain until they are"
     ),

@@ -41,7 +41,7 @@ class Cause(StrEnum):
 
 
 _TEXTS: Final[Mapping[Cause, str]] = {
-    Cause.DATABASE_UNREACHABLE: "its database cannot be reached or rejects the connection",
+    Cause.DATABASE_UNREACHABLE: "its database cannot be reached or does not accept writes",
     Cause.DATABASE_LOCKED: "its database is locked by another connection",
     Cause.STORAGE_FAILED: "its database cannot be read or written: the disk may be full or damaged",
     Cause.TABLES_MISSING: "Outlast's tables are missing from its database",

@@ -125,7 +125,7 @@ def unavailable(what: str, error: BaseException) -> Unavailable:
         return table_missing(text)
     if _RETRYABLE.get(code_of(error)) == "storage_full":
         return Unavailable(text, cause=Cause.STORAGE_FAILED)
-    return unreachable(text) if is_loss(error) else Unavailable(text)
+    return unreachable(text) if is_loss(error) or says_read_only(error) else Unavailable(text)
 
 
 def says_read_only(error: BaseException) -> bool:

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from ..manager import Unavailable
+from ..manager import Unavailable, unreachable
 from ..prepared.batcher import Batcher
 from ..prepared.connection_queue import Rank
 from .connections import Connections
@@ -156,7 +156,7 @@ class Replicas:
     def require(self) -> None:
         """Raises `Unavailable` while a commit has waited for a replica for too long."""
         if self._probe is not None or (self._committing is not None and self._overdue):
-            raise Unavailable(_NO_REPLICA)
+            raise unreachable(_NO_REPLICA)
 
     async def reach(self, generation: int) -> None:
         """Waits until a replica has received all changes made before this call. Raises `Unavailable`.
@@ -173,7 +173,7 @@ class Replicas:
                     await self._rounds.add(None)
             except TimeoutError:
                 self._overdue = True
-                raise Unavailable(_NO_REPLICA) from None
+                raise unreachable(_NO_REPLICA) from None
         # A commit on a promoted replica says nothing about changes that were made on the old primary.
         if self._were_ever_waited_for and generation != self._connections.generation:
             raise Unavailable("the database server was restarted or replaced before a replica confirmed the changes")

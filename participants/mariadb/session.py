@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import asyncmy.errors
 
-from ..manager import Unavailable
+from ..manager import unreachable
 from ..prepared.database import Misconfigured
 from .branch import Parameters
 from .dsn import Address
@@ -198,7 +198,7 @@ class Session:
             ((seen,),) = await self.rows(f"SELECT {READ_ONLY}")
         if str(seen) not in ("0", "OFF"):
             self.close()
-            raise Unavailable(ONLY_READS.format(self.flavor.name))
+            raise unreachable(ONLY_READS.format(self.flavor.name))
 
     async def delete(self, table: str, cluster: str, keys: Sequence[tuple[int, str]]) -> None:
         """Deletes rows, each by its whole key: a DELETE over a range would wait for the first row beyond it as well."""

@@ -310,7 +310,7 @@ async def test_an_unreachable_database_is_named_until_it_is_back(request, node, 
     async with seats() as client:
         async with taken_away(request, database, tmp_path):
             saga = await client.submit(saga_of("book", retry_errors=True), wait="none", timeout_s=120)
-            await waits_with(node, saga.gid, "its database cannot be reached or rejects the connection")
+            await waits_with(node, saga.gid, "its database cannot be reached or does not accept writes")
             assert await doctor_codes(node) == (["database_unreachable"], ["database_unreachable"])
             with monkeypatch.context() as patched:
                 patched.setattr(node.node.driver.delivery, "wait_s", lambda _name, _key: 1.0)
@@ -318,7 +318,7 @@ async def test_an_unreachable_database_is_named_until_it_is_back(request, node, 
                     "has a backlog, and its database cannot be reached" in (await node.submit("seats")).json["detail"]
                 )
             listed = await outlast("participants", "list", "--url", node.url)
-            assert "cannot be reached or rejects the connection; 1 message pending" in listed.stdout
+            assert "cannot be reached or does not accept writes; 1 message pending" in listed.stdout
             assert "no known problems" not in listed.stdout
         await node.register("seats", (await client.participants())[0].url, batch=True)  # skips the backoff
         ended = (await node.call("GET", f"/v1/transactions/{saga.gid}?wait=ended&timeout_s=25")).json

@@ -325,8 +325,9 @@ async def test_a_privileged_participant_does_no_work_on_the_old_primary_and_kill
         report = Report()
         judge(await look("db", pair.source.dsn("test")), report, cluster=None, known={}, limit_s=60)
         assert "votes_not_replicated" in [each.code for each in report.findings]
-        with pytest.raises(Unavailable, match="read-only"):
+        with pytest.raises(Unavailable, match="read-only") as raised:
             await bench.prepare(bench.gid())
+        assert raised.value.cause == "database_unreachable"
 
         await pair.promote()
         address.unlink()

@@ -159,7 +159,7 @@ async def test_a_participant_that_cannot_report_its_events_is_listed_with_the_ca
     for body, trouble in (
         (
             {"code": "unavailable", "cause": "database_unreachable"},
-            "its database cannot be reached or rejects the connection",
+            "its database cannot be reached or does not accept writes",
         ),
         ({"code": "unavailable"}, "GET /events returned status 503"),
     ):
