@@ -82,7 +82,7 @@ from .calls.returned_values import exception_in, unstarted_coroutines_in
 from .calls.running import OutsideWrites, RunningCall
 from .calls.started import Started as Started  # noqa: PLC0414  # likewise
 from .calls.thread_pool import ThreadPool
-from .calls.wrappers import name_of, warn_if_decorated_later
+from .calls.wrappers import is_async_object, name_of, warn_if_decorated_later
 from .events.event import EventKey as EventKey  # noqa: PLC0414  # likewise
 from .failed_operations import remember
 from .manager import BranchId
@@ -294,7 +294,7 @@ class Operations:
         if type(self) is not Operations:
             return ()
         functions = (each for first in self._operations.values() for each in (first, *first.after.values()))
-        return tuple(each.name for each in functions if each.placement is None)
+        return tuple(each.name for each in functions if each.placement is None or is_async_object(each.function))
 
     @property
     def thread_limit(self) -> int:

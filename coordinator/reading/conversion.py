@@ -49,7 +49,7 @@ from .json_text import ADDRESS_TYPES, ExactFloat, json_plain
 from .mismatch import Mismatch, path_step
 from .parts import map_parts, unvalidated_instance
 from .pydantic_output import without_computed_fields, without_serialization_aliases, written_type
-from .scalars import NUMBERS, NotADecimal, enum_member, restored_scalar, translated_scalar
+from .scalars import NUMBERS, NotADecimal, enum_member, is_not_finite_decimal, restored_scalar, translated_scalar
 from .table_models import is_table_model
 
 _log = logging.getLogger(__name__)
@@ -138,7 +138,10 @@ class Converter:
                     return converted
             except Mismatch as mismatch:
                 mismatches.append(mismatch)
-        raise mismatches[0] if mismatches else Mismatch(f"must be {self._wanted}")
+        if mismatches:
+            raise mismatches[0]
+        is_not_finite = is_not_finite_decimal(value) and any(kind is Decimal for kind, _ in conversions)
+        raise Mismatch(f"must be {self._wanted}{', not NaN or infinity' if is_not_finite else ''}")
 
     def restore(self, value: Any, what: str | None) -> Any:
         """Like `convert`, but never refuses: a part that contradicts the annotation keeps its JSON value.

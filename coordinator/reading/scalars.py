@@ -28,6 +28,11 @@ def _decimal(value: object) -> Any:
     return NotImplemented
 
 
+def is_not_finite_decimal(value: object) -> bool:
+    """Whether `value` is how `json_of` writes a Decimal that is NaN or infinite."""
+    return type(value) is str and value.removeprefix("-") in ("NaN", "sNaN", "Infinity")
+
+
 def _integer(value: object) -> Any:
     number = whole(value)
     return NotImplemented if number is None else number

@@ -34,6 +34,12 @@ def layers_of(function: object) -> list[Any]:
     return layers
 
 
+def is_async_object(function: object) -> bool:
+    """Whether `function` is made only of `async def`s. A plain wrapper could run the coroutine itself."""
+    functions = [layer for layer in layers_of(function) if type(layer) is FunctionType]
+    return bool(functions) and all(map(inspect.iscoroutinefunction, functions))
+
+
 def _partial_in(function: Callable[..., Any]) -> "partial[Any] | None":
     """The partial that gives `function` its signature. One that `update_wrapper` has disguised does not."""
     inner = inspect.unwrap(function)

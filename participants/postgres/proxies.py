@@ -53,7 +53,7 @@ class ConnectionProxy(_ConnectionProxy):  # type: ignore[misc]  # asyncpg has no
         self._branch.note_side_effects(query)
         # The coroutine may run later in a task of its own, which has the same blocks around it.
         note_statement(self._branch, query)
-        return self._savepoints.run(query, method, *arguments, **options)
+        return _run_named(self._savepoints, query, method, *arguments, **options)
 
     def _copy_in(self, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         note_write(self._branch)
@@ -70,7 +70,16 @@ class _StatementProxy:
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._target, name)
-        return partial(self._savepoints.run, self._target.get_query(), found) if name in _RUN_SQL else found
+        return partial(_run_named, self._savepoints, self._target.get_query(), found) if name in _RUN_SQL else found
+
+
+def _run_named(
+    savepoints: Savepoints, query: str, method: Callable[..., Any], /, *arguments: Any, **options: Any
+) -> Any:
+    """Like `Savepoints.run`, but a report of a missing `await` names the method that the application has called."""
+    coroutine: Any = savepoints.run(query, method, *arguments, **options)
+    coroutine.__qualname__ = getattr(method, "__qualname__", coroutine.__qualname__)
+    return coroutine
 
 
 def watched(statement: Any, savepoints: Savepoints) -> Any:

@@ -106,6 +106,14 @@ async def test_a_returned_failure_raises_an_alarm(bench, caplog, role, result, a
     assert [alarm in each for each in alarms(caplog)] == [True]
 
 
+@on("postgres")
+async def test_a_missing_await_on_the_connection_names_the_method_that_was_called(bench):
+    async def work(branch):
+        return {"paid": branch.connection.execute(PAY)}
+
+    assert "called Connection.execute() without await" in await run_as(bench, "compensation", work)
+
+
 @on("sqlite")
 async def test_a_coroutine_that_does_not_hold_the_branch_raises_an_alarm(bench, caplog):
     with closing(pay(None)) as coroutine:

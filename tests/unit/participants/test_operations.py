@@ -65,6 +65,12 @@ def test_an_invalid_decimal_is_refused(amount: str) -> None:
         run("exact", amount)
 
 
+@pytest.mark.parametrize("amount", ['"NaN"', '"-Infinity"'])
+def test_the_refusal_of_a_decimal_that_is_not_finite_says_so(amount: str) -> None:
+    with pytest.raises(Refuse, match="amount of exact must be a decimal, not NaN or infinity"):
+        run("exact", amount)
+
+
 def test_an_int_parameter_receives_whole_numbers_as_ints() -> None:
     for text in ("2", "2.0", "2e0"):
         assert repr(run("count", text)) == "2"

@@ -204,6 +204,21 @@ def test_a_compensation_under_a_decorator_without_wraps_is_told_to_use_it():
         operations.undo("charge")(lambda *_arguments, **_options: None)
 
 
+def test_an_object_with_an_async_call_method_counts_as_an_async_function():
+    class Charge:
+        async def __call__(self, _branch):
+            return None
+
+    class Reserve:
+        def __call__(self, _branch):
+            return None
+
+    operations = Operations()
+    operations.operation("charge")(Charge())
+    operations.operation("reserve")(Reserve())
+    assert operations.async_functions == ("charge",)
+
+
 async def test_sqlite_names_async_functions_when_it_opens(tmp_path, caplog):
     operations = Operations()
     operations.operation("charge")(lambda _branch: None)
