@@ -193,7 +193,14 @@ class RegisteredFunction:
             arguments = by_keyword(arguments, self.keywords)
         writes = self.outside_writes(refusable=refusable)
         check = self._check_result if self.result_types or self.declared_result is not Any else None
-        return Call(self.name, lambda target: self.function(target, **arguments), writes, check, self.placement)
+        return Call(
+            self.name,
+            lambda target: self.function(target, **arguments),
+            writes,
+            check,
+            self.placement,
+            is_handler=self.hears,
+        )
 
     def declare(self, declared: Declaration[..., Any]) -> None:
         """Applies what typed calls rely on: the return type, and constraints that only the declaration has."""

@@ -6,6 +6,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from ..calls.error_results import check_error_result
 from ..calls.returned_futures import RETURNED_FUTURE, is_unconfirmed_future
 from ..calls.running import OutsideWrites, RunningCall
 from ..calls.started import NOT_RETURNED
@@ -77,6 +78,10 @@ class AdapterAlarms:
             "payload. For a temporary failure, raise Refuse(..., retryable=True)",
         )
 
+    def check_result(self, method: str, key: BranchId, result: Any) -> None:
+        """Checks the result of a step or prepare request that counts as successful."""
+        check_error_result(f"{self._adapter}.{method}", key, result)
+
     def check_stored(self, method: str, key: BranchId, result: Any) -> None:
         """Checks a result that is stored as JSON, and that a later method may read as `done`."""
         if contains_bytes(result):
@@ -113,6 +118,7 @@ class AdapterAlarms:
             )
         elif returned is not None and http_status(returned) not in _REPEATED:
             self._check_success(method, key, returned)
+            check_error_result(f"{self._adapter}.{method}", key, returned, is_ignored=True)
 
     def refused_after(self, method: str, key: BranchId, error: BaseException) -> None:
         """Reports a refusal that Outlast accepts, although `error` has left the outcome unknown."""

@@ -143,6 +143,7 @@ class BranchRunner:
             if nothing_left and self._methods.has("find_done") and (cause := lost_response(refuse)) is not None:
                 self._methods.alarms.refused_after("prepare", key, cause)  # the cleanup will not wait for late work
             return refused(key, refuse), not nothing_left, None if done is None else done.result
+        self._methods.alarms.check_result("prepare", key, done.result)
         if isinstance(done, Held) and any(self._methods.parameters[name].reads_done for name in self._with_arguments):
             self._methods.alarms.check_stored("prepare", key, done.result)
         vote = Prepared if isinstance(done, Held) else ReadOnly

@@ -190,6 +190,7 @@ class StepRunner:
             _log.error("step %s of %s is done, but its result is lost: %s", key.branch, key.gid, refuse.reason)
             self._methods.alarms.check_unstorable(method, key, value)
             return _Attempt(Done(gid=key.gid, branch=key.branch, fault=refuse.reason))
+        self._methods.alarms.check_result(method, key, value)
         if record.kind == "step" and self._methods.parameters["undo"].reads_done:
             self._methods.alarms.check_stored(method, key, value)
         return _Attempt(outcome)

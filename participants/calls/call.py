@@ -45,6 +45,7 @@ from ..timeouts import CLOCK_RESOLUTION_S, WorkLimit
 from .caught_errors import report_caught_errors
 from .dropped import UNSENT_CALL
 from .early_failures import report_early_failures, watch_for_failure
+from .error_results import check_error_result
 from .generator_exit import watch_dropped_generators
 from .joining import wait_for_tasks
 from .new_tasks import is_unstarted, on_new_task
@@ -83,6 +84,7 @@ class Call(NamedTuple):
     is_step: the function runs a saga step, so any result other than `Started` completes that step.
     declares_started: the function's return annotation is exactly `Started`.
     ignores_result: the function is a compensation, confirm or cancel, whose result is not encoded.
+    is_handler: the function handles an event.
     """
 
     name: str
@@ -94,6 +96,7 @@ class Call(NamedTuple):
     is_step: bool = False
     declares_started: bool = False
     ignores_result: bool = False
+    is_handler: bool = False
 
     def run(self, branch: object, kind: str = "operation") -> Any:
         """Runs the function on a synchronous branch. Raises what the function raises, and `Refuse` for a mistake."""
@@ -360,6 +363,8 @@ def _returned(planned: Call, call: RunningCall, value: object) -> Any:
         return value
     if value is False:
         _warn_of_false(call.name)
+    elif value is not None:
+        check_error_result(call.name, call.branch, value, is_ignored=planned.ignores_result or planned.is_handler)
     # An operation is refused for such a result, but the result of a compensation, confirm or cancel is ignored.
     if isinstance(value, Refuse):
         call.alarm("returned a Refuse instead of raising it", is_loss=True, fails_rehearsal=False)

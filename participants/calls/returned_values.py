@@ -103,5 +103,11 @@ def _items_of(value: Any) -> Iterable[object]:
     for collection in (list, tuple, set, frozenset):
         if issubclass(kind, collection):
             return collection.__iter__(value)
-    is_record = kind is SimpleNamespace or any(name in vars(each) for each in kind.__mro__ for name in _RECORD_MARKS)
-    return gc.get_referents(value) if is_record or kind.__name__ in _RESULT_CLASSES else ()
+    return gc.get_referents(value) if is_record(kind) else ()
+
+
+def is_record(kind: type) -> bool:
+    """Whether instances of `kind` are plain data with named fields, as dataclasses are."""
+    if kind is SimpleNamespace or kind.__name__ in _RESULT_CLASSES:
+        return True
+    return any(name in vars(each) for each in kind.__mro__ for name in _RECORD_MARKS)

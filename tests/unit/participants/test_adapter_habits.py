@@ -248,6 +248,8 @@ async def test_an_ordinary_step_that_returns_a_refusal_is_compensated(opened):
         (Refuse("spent"), "returned the exception Refuse"),
         (SimpleNamespace(status_code=503), "returned a response with status 503"),
         (False, "returned False"),
+        ({"status": "failed"}, "Reporting.undo returned a result with status='failed'"),
+        ({"status": "refunded"}, None),
         (SimpleNamespace(status_code=409), None),
         (SimpleNamespace(status=204), None),
     ],
@@ -261,6 +263,13 @@ async def test_a_compensation_that_returns_its_failure_is_reported(opened, caplo
         await adapter.send(Do)
         assert isinstance(await adapter.send(Undo), Acked)
     assert logged in caplog.text if logged else "counts as success" not in caplog.text
+
+
+async def test_a_step_that_returns_an_error_response_is_reported(opened, caplog):
+    async with opened(Returning) as adapter:
+        adapter.result = {"error": {"code": "card_declined"}}
+        await adapter.send(Do)
+    assert "Returning.do returned a result with the field 'error'" in caplog.text
 
 
 @pytest.mark.parametrize("kind", [asyncio.Future, concurrent.futures.Future])
