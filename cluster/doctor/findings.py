@@ -63,7 +63,8 @@ def finding(where: str, severity: Severity, code: str, what: str, todo: str) -> 
 def only_reads(where: str) -> Finding:
     """The warning for a read-only database server that has prepared branches."""
     what = "this server is read-only, so its prepared branches cannot be committed or rolled back here"
-    return finding(where, Severity.WARNING, "read_only", what, "inspect the primary")
+    todo = "if this server is the primary, make it writable again; otherwise, inspect the primary"
+    return finding(where, Severity.WARNING, "read_only", what, todo)
 
 
 def standby_away(where: str, waiting: tuple[int, float], todo: str) -> Iterable[Finding]:

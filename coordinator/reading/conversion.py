@@ -152,7 +152,7 @@ class Converter:
         try:
             return self.convert(value)
         except Mismatch as mismatch:
-            if what is not None and value is not None and not self.is_plain:
+            if what is not None and value is not None and (not self.is_plain or is_not_finite_decimal(value)):
                 _log.warning("%s%s %s; using it without validation", what, mismatch.path, mismatch.problem)
             return _unvalidated(self.hint, value)
 

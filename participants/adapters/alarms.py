@@ -107,16 +107,7 @@ class AdapterAlarms:
 
     def check_ignored(self, method: str, key: BranchId, returned: Any) -> None:
         """Checks the return value of `commit`, `abort` or `undo`, which has no effect."""
-        if returned is False:  # this may only mean that there was nothing left to do
-            _log.warning(
-                "%s.%s returned False for branch %s of %s, which counts as success. To report a failure, raise an "
-                "exception",
-                self._adapter,
-                method,
-                key.branch,
-                key.gid,
-            )
-        elif returned is not None and http_status(returned) not in _REPEATED:
+        if returned is not None and http_status(returned) not in _REPEATED:
             self._check_success(method, key, returned)
             check_error_result(f"{self._adapter}.{method}", key, returned, is_ignored=True)
 

@@ -36,7 +36,6 @@ import logging
 import sys
 from collections.abc import Callable
 from contextlib import _GeneratorContextManagerBase
-from functools import cache
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple
 
@@ -344,16 +343,6 @@ def _raise_mistake(call: RunningCall, error: Exception) -> None:
         raise call.mistake from error
 
 
-@cache
-def _warn_of_false(name: str) -> None:
-    """Warns once for each function, because False can be a valid result, as of `is_in_stock`."""
-    _log.warning(
-        "%s returned False, which counts as success. To report a failure, raise Refuse. If False is a valid result, "
-        "ignore this warning",
-        name,
-    )
-
-
 def _returned(planned: Call, call: RunningCall, value: object) -> Any:
     report_caught_errors(call)
     if isinstance(value, Started):
@@ -361,10 +350,9 @@ def _returned(planned: Call, call: RunningCall, value: object) -> Any:
         call.failed_tasks.clear()
         _report_outside_work(call, value)
         return value
-    if value is False:
-        _warn_of_false(call.name)
-    elif value is not None:
-        check_error_result(call.name, call.branch, value, is_ignored=planned.ignores_result or planned.is_handler)
+    if value is not None:
+        name = f"the handler of {call.name}" if planned.is_handler else call.name
+        check_error_result(name, call.branch, value, is_ignored=planned.ignores_result or planned.is_handler)
     # An operation is refused for such a result, but the result of a compensation, confirm or cancel is ignored.
     if isinstance(value, Refuse):
         call.alarm("returned a Refuse instead of raising it", is_loss=True, fails_rehearsal=False)

@@ -7,6 +7,7 @@ raises an alarm, which would fail the application's tests.
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
+from enum import Enum
 from inspect import getattr_static
 from types import MemberDescriptorType
 from typing import Any, Final
@@ -20,11 +21,9 @@ _FLAGS: Final = ("ok", "success", "succeeded")
 _ERRORS: Final = ("error", "errors")
 _FIELDS: Final = (*_FLAGS, *_ERRORS, "status")
 _FAILED_STATUSES: Final = frozenset({"error", "fail", "failed", "failure"})
+_NO_ERROR: Final = frozenset({"", "none", "no_error", "ok", "success"})
 
-_WARNING: Final = (
-    "in %s, %s returned %s, but any return value counts as success. To report a failure, raise Refuse or another "
-    "exception. %s"
-)
+_WARNING: Final = "in %s, %s returned %s, but any return value counts as success. %s"
 
 _reported: Final[set[tuple[str, str]]] = set()
 """The functions and signs that have had their one warning."""
@@ -38,10 +37,16 @@ def check_error_result(name: str, branch: object, value: object, *, is_ignored: 
     if (sign := _sign_of_error(value)) is None:
         return
     if is_ignored:
-        advice = "Check the data. If nothing has failed, return None"
+        advice = (
+            "Outlast will not run it again, so check whether it did its work. To have a failure retried, raise an "
+            "exception. If nothing has failed, return None"
+        )
     elif (name, sign) not in _reported:
         _reported.add((name, sign))
-        advice = "If the caller expects this result, ignore this warning, which is logged only once"
+        advice = (
+            "To report a failure, raise Refuse or another exception. If the caller expects this result, ignore this "
+            "warning, which is logged only once"
+        )
     else:
         return
     _log.warning(_WARNING, branch_name(branch), name, sign, advice)
@@ -49,22 +54,38 @@ def check_error_result(name: str, branch: object, value: object, *, is_ignored: 
 
 def _sign_of_error(value: object) -> str | None:
     """Describes the sign without the error's text, which can contain personal data."""
+    if value is False:
+        return "False"
     if type(value) is tuple:
-        is_error = len(value) == 2 and value[0] is False and type(value[1]) is str
-        return "False with a message" if is_error else None
+        is_error = len(value) in (2, 3) and value[0] is False and type(value[-1]) is str
+        return "a tuple with False and a string" if is_error else None
     fields = _fields_of(value)
     if not fields:
         return None
     for flag in _FLAGS:
         if type(fields.get(flag)) is bool:
             return None if fields[flag] else f"a result with {flag}=False"
-    if type(status := fields.get("status")) is str and status.lower() in _FAILED_STATUSES:
-        return f"a result with status={status.lower()!r}"
+    if (status := _text_of(fields.get("status"))) is not None and status.lower() in _FAILED_STATUSES:
+        return f"a result with status={status!r}"
     for name in _ERRORS:
-        # A number is often a count. The truth of other objects is not tested, because that can run a query.
-        if type(fields.get(name)) in (bool, str, list, tuple, dict) and fields[name]:
-            return f"a result with the field {name!r}"
+        if _describes_error(fields.get(name)):
+            return f"a result whose field {name!r} is set"
     return None
+
+
+def _describes_error(field: object) -> bool:
+    """Whether the value of a field such as `error` says that there is an error."""
+    if (text := _text_of(field)) is not None:
+        return text.lower() not in _NO_ERROR
+    # A number is often a count. The truth of other objects is not tested, because that can run a query.
+    return bool(field) if type(field) in (bool, list, tuple, dict) else is_record(type(field))
+
+
+def _text_of(field: Any) -> str | None:
+    """A string, or the text of an enum member: its value if that is a string, and otherwise its name."""
+    if issubclass(type(field), Enum):
+        field = field._value_ if type(field._value_) is str else field._name_
+    return field if type(field) is str else None
 
 
 def _fields_of(value: Any) -> Mapping[str, object]:

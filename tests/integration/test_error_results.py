@@ -1,6 +1,7 @@
 """A result that describes a failure, such as `{"ok": False}`, counts as success, but not silently."""
 
 from dataclasses import dataclass
+from enum import Enum, IntEnum, StrEnum
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -42,6 +43,20 @@ class TupleReply(NamedTuple):
     error: str | None
 
 
+class Status(Enum):
+    PAID = "paid"
+    DECLINED = "failed"
+
+
+class TextStatus(StrEnum):
+    ERROR = "error"
+
+
+class Code(IntEnum):
+    NONE = 0
+    SOLD_OUT = 1
+
+
 @dataclass
 class Lazy:
     @property
@@ -60,10 +75,13 @@ def warnings_in(caplog):
 
 @on("sqlite", "postgres", "mariadb")
 @pytest.mark.parametrize("role", ROLES)
-async def test_the_warning_is_repeated_only_if_no_caller_receives_the_result(bench, caplog, role):
+@pytest.mark.parametrize("result", [False, {"error": "Ann's card was declined"}])
+async def test_the_warning_is_repeated_only_if_no_caller_receives_the_result(bench, caplog, role, result):
     for _ in range(2):
-        assert await run_as(bench, role, lambda _branch: {"error": "Ann's card was declined"}) is None
+        assert await run_as(bench, role, lambda _branch: result) is None
     assert len(set(warnings_in(caplog))) == len(warnings_in(caplog)) == (2 if role in WITHOUT_CALLER else 1)
+    assert ("raise Refuse" in caplog.text) == (role not in WITHOUT_CALLER)
+    assert ("the handler of " in caplog.text) == (role == "event handler")
     assert "Ann" not in caplog.text
     assert alarms(caplog) == []
 
@@ -73,14 +91,19 @@ async def test_the_warning_is_repeated_only_if_no_caller_receives_the_result(ben
     ("result", "sign"),
     [
         ({"ok": False}, "a result with ok=False"),
-        ({"status": "FAILED"}, "a result with status='failed'"),
-        ({"errors": ["sold out"]}, "a result with the field 'errors'"),
-        ((False, "sold out"), "False with a message"),
+        ({"status": "FAILED"}, "a result with status='FAILED'"),
+        ({"status": Status.DECLINED}, "a result with status='failed'"),
+        ({"status": TextStatus.ERROR}, "a result with status='error'"),
+        ({"error": Code.SOLD_OUT}, "a result whose field 'error' is set"),
+        ({"error": SlottedReply("sold out")}, "a result whose field 'error' is set"),
+        ((False, None, "sold out"), "a tuple with False and a string"),
+        ({"errors": ["sold out"]}, "a result whose field 'errors' is set"),
+        ((False, "sold out"), "a tuple with False and a string"),
         (Reply(), "a result with ok=False"),
-        (SlottedReply("sold out"), "a result with the field 'error'"),
+        (SlottedReply("sold out"), "a result whose field 'error' is set"),
         (ModelReply(success=False), "a result with success=False"),
         (StructReply("error"), "a result with status='error'"),
-        (TupleReply(0, "sold out"), "a result with the field 'error'"),
+        (TupleReply(0, "sold out"), "a result whose field 'error' is set"),
         (SimpleNamespace(succeeded=False), "a result with succeeded=False"),
     ],
 )
@@ -96,6 +119,11 @@ async def test_the_warning_names_the_sign_of_failure(bench, caplog, result, sign
         {"ok": True, "errors": ["one line was skipped"]},
         {"error": None, "errors": [], "status": "refunded"},
         {"errors": 2},
+        {"status": Status.PAID, "error": Code.NONE},
+        {"error": "none"},
+        True,
+        0,
+        None,
         {"sent": False},
         (False, 7),
         Reply(ok=True),

@@ -8,7 +8,6 @@ import pytest
 import outlast
 from outlast import Refuse
 from outlast import Refuse as Decline
-from outlast.participants.calls import call
 from tests.support.any_bench import alarms, bench, mariadb_bench, on, postgres_bench, sqlite_bench
 from tests.support.roles import NOT_REFUSABLE, PAY, REFUSABLE, run_as
 
@@ -129,13 +128,3 @@ async def test_a_raised_subclass_keeps_its_reason(bench):
         raise NoFunds
 
     assert await run_as(bench, "operation", work) == "no_funds"
-
-
-@on("sqlite")
-@pytest.mark.parametrize("role", ["operation", "event handler", "compensation"])
-@pytest.mark.parametrize(("result", "warnings"), [(False, 1), (True, 0), (0, 0), (None, 0)])
-async def test_a_function_that_returns_false_succeeds_with_one_warning(bench, caplog, role, result, warnings):
-    call._warn_of_false.cache_clear()
-    for _ in range(2):
-        assert await run_as(bench, role, lambda _branch: result) is None
-    assert (caplog.text.count("returned False, which counts as success"), alarms(caplog)) == (warnings, [])

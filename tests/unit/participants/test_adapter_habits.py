@@ -269,7 +269,7 @@ async def test_a_step_that_returns_an_error_response_is_reported(opened, caplog)
     async with opened(Returning) as adapter:
         adapter.result = {"error": {"code": "card_declined"}}
         await adapter.send(Do)
-    assert "Returning.do returned a result with the field 'error'" in caplog.text
+    assert "Returning.do returned a result whose field 'error' is set" in caplog.text
 
 
 @pytest.mark.parametrize("kind", [asyncio.Future, concurrent.futures.Future])

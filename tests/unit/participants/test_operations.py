@@ -7,6 +7,7 @@ import pytest
 
 from outlast.coordinator.protocol import messages
 from outlast.coordinator.protocol.messages import ENLISTED_PAYLOAD
+from outlast.coordinator.reading.conversion import Converter
 from outlast.participants.manager import BranchId
 from outlast.participants.operations import After, Operations, Refuse, Started, outcome_of, result_of
 
@@ -337,3 +338,9 @@ async def test_an_operations_own_timeout_reaches_a_manager_that_has_its_own_kind
 
     with pytest.raises(TimeoutError, match="the tax service"):
         await operations.result(object(), b'{"op": "ask"}', within_s=60, most=100)
+
+
+@pytest.mark.parametrize(("stored", "restored", "warnings"), [("NaN", "NaN", 1), ("1.50", Decimal("1.50"), 0)])
+def test_a_stored_decimal_that_is_not_finite_causes_a_warning(caplog, stored, restored, warnings):
+    assert Converter(Decimal).restore(stored, "refund: done") == restored
+    assert caplog.text.count("refund: done must be a decimal, not NaN or infinity") == warnings
