@@ -5,6 +5,7 @@
     call                 runs one function to its end, on any database
     batch_call           runs an event handler for each event of a batch
     running              the state of the call in progress, which travels in a context variable
+    call_site            records the line at which the application has made a call
     wrappers             looks through the decorators and partials around a function
     validate_call        keeps Pydantic's `validate_call` from converting an argument twice
     placement            decides whether a plain function runs in a thread or on the event loop

@@ -19,6 +19,7 @@ from itertools import pairwise
 from types import CodeType, CoroutineType, FrameType
 from typing import Any, Final, TypeVar
 
+from .call_site import CallSite
 from .patching import Method, wrap_method
 
 _T = TypeVar("_T")
@@ -84,10 +85,15 @@ def is_ignored_result() -> bool:
     That is certainly a mistake. Correct code drops coroutines in other ways, for example when a timeout interrupts
     `rate_limited(send(message))` before `send` has started.
     """
+    return site_of_ignored_result() is not None
+
+
+def site_of_ignored_result() -> CallSite | None:
+    """The location of that statement, or None if the coroutine is being dropped in another way."""
     frame = currentframe()
     while frame is not None and frame.f_globals.get("__package__") == __package__:
         frame = frame.f_back
-    return frame is not None and frame.f_lasti in _ignored_results(frame.f_code)
+    return CallSite(frame) if frame is not None and frame.f_lasti in _ignored_results(frame.f_code) else None
 
 
 def will_ignore_result(frame: FrameType) -> bool:

@@ -9,12 +9,13 @@ import asyncio
 import gc
 import logging
 import sys
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextvars import Context
 from functools import lru_cache, partial
 from types import CellType, FunctionType, ModuleType
 from typing import Any, Final
 
+from .call_site import CallSite
 from .dropped import (
     is_collected,
     is_ignored_result,
@@ -22,6 +23,7 @@ from .dropped import (
     of_unknown_origin,
     on_dropped_coroutine,
     on_returned_coroutine,
+    site_of_ignored_result,
 )
 from .running import RunningCall, calls_by_branch, current_call
 
@@ -38,6 +40,11 @@ _DONE_BY_BLOCK: Final = frozenset({"AsyncSession.commit", "AsyncSession.flush", 
 
 _SHARED: Final = (type, ModuleType, asyncio.AbstractEventLoop, asyncio.Future, RunningCall)
 """These lead to all of the process, and say nothing about one coroutine."""
+
+_AWAIT_OR_STAY_SYNCHRONOUS: Final = (
+    "await it in an `async def`. If the function should be synchronous, annotate its branch as SyncPostgresBranch or"
+    " SyncMariaDbBranch, and use no async decorator. On SQLite, helpers must be plain functions"
+)
 
 
 def watch_dropped_coroutines() -> None:
@@ -63,8 +70,9 @@ def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
     call = current_call.get()
     if call is not None and call.restarts:
         return True
+    report: Callable[[RunningCall, Coroutine[Any, Any, Any]], None]
     if call is not None and _concerns(call, coroutine):
-        report = never_awaited
+        report = partial(never_awaited, site=None if is_collected() else site_of_ignored_result())
     else:
         if call is not None and not call.over and not is_collected():
             _note_other_coroutine(call, getattr(coroutine, "__qualname__", "a coroutine"))
@@ -120,14 +128,12 @@ def _deferred(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> bool:
     return True
 
 
-def never_awaited(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> None:
-    """Fails `call` because of `coroutine`."""
-    call.fail(
-        "not_awaited",
-        f"called {getattr(coroutine, '__qualname__', coroutine)}() without await, so it did not run: await it in"
-        " an `async def`. If the function should be synchronous, annotate its branch as SyncPostgresBranch or"
-        " SyncMariaDbBranch, and use no async decorator. On SQLite, helpers must be plain functions",
-    )
+def never_awaited(call: RunningCall, coroutine: Coroutine[Any, Any, Any], site: CallSite | None = None) -> None:
+    """Fails `call` because of `coroutine`. site: where it was created, which `call` already knows for a statement."""
+    site = site or next((key for key, each in call.unstarted.copy().items() if each is coroutine), None)
+    advice = "add the missing await" if site is not None and site.can_await else _AWAIT_OR_STAY_SYNCHRONOUS
+    name = getattr(coroutine, "__qualname__", coroutine)
+    call.fail("not_awaited", f"called {name}() without await, so it did not run: {advice}", site)
 
 
 def unfinished_elsewhere(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> None:

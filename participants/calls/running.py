@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from enum import Enum, auto
 from typing import Any, Final
 
+from .call_site import CallSite
 from .dropped_generators import DroppedGenerators
 from .new_tasks import FollowedTasks
 from .other_sessions import OtherSessions
@@ -100,7 +101,7 @@ class RunningCall:
         """The function has failed in its thread for lack of an event loop, and will be called on the loop."""
         self.mistake: Refuse | None = None
         """The first mistake. It fails the call even if the function catches the exception."""
-        self.unstarted: dict[object, Coroutine[Any, Any, Any]] = {}
+        self.unstarted: dict[CallSite, Coroutine[Any, Any, Any]] = {}
         """Statements that were created and have not begun to run."""
         self.unawaited: str | None = None
         """The name of the first async call that certainly lacked an `await`, but did not involve the branch."""
@@ -131,14 +132,17 @@ class RunningCall:
         self.reports_failed_tasks = False
         """The function has returned a result other than `Started`, and no such task has been reported yet."""
 
-    def fail(self, code: str, what: str) -> Refuse:
-        """Records a mistake, and returns the refusal that names it. what: continues the function's name."""
+    def fail(self, code: str, what: str, site: CallSite | None = None) -> Refuse:
+        """Records a mistake, and returns the refusal that names it. what: continues the function's name.
+
+        site: where the mistake is. Only the log shows it, because a refusal is sent to the client.
+        """
         reason = f"{code}: {self.name} {what}"
         refusal = Refuse(reason)
         if self.mistake is None:
             self.mistake = refusal
             # A refusal truncates a long reason, whose end is the advice, so the log gets the whole text.
-            _log.error("%s failed: %s", branch_name(self.branch), reason)
+            _log.error("%s failed: %s%s", branch_name(self.branch), reason, "" if site is None else f" (at {site})")
         return refusal
 
     def alarm(

@@ -5,12 +5,14 @@ manager. Neither can notice that it is never used, so each is recorded when it i
 """
 
 import asyncio
+import sys
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial, wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
+from .call_site import CallSite
 from .outcomes import Refuse
 from .running import RunningCall, call_of, current_call, used_too_late
 from .write_recognition import may_write
@@ -27,7 +29,7 @@ def statement(method: _Statement) -> _Statement:
     """Marks a method that runs SQL: its coroutine must be awaited, and only one may run at a time."""
     name = f"branch.{method.__name__}"
 
-    async def run(call: RunningCall, key: object, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    async def run(call: RunningCall, key: CallSite, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         del call.unstarted[key]
         if call.generators.closing and call.busy is not asyncio.current_task():
             await call.generators.wait_to_use_branch()
@@ -73,7 +75,7 @@ def statement(method: _Statement) -> _Statement:
                 raise used_too_late(branch)
             if (call := call_of(branch)) is None:
                 return method(branch, *arguments, **options)
-            key = object()
+            key = CallSite(sys._getframe(1))  # noqa: SLF001  # the documented name
             if call is current_call.get():
                 coroutine = call.unstarted[key] = run(call, key, arguments, options)
             else:

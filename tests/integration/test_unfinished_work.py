@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import inspect
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -151,6 +152,27 @@ async def test_work_that_did_not_run_is_never_committed(bench, function, code):
         reason = await run_as(bench, role, function)
         assert (role, str(reason).partition(":")[0]) == (role, code)
         assert await bench.balance("ann") == 100
+
+
+@pytest.mark.parametrize(
+    ("function", "advice"),
+    [
+        (forgotten_await, "add the missing await"),
+        (forgotten_await_of_a_partial, "add the missing await"),
+        (forgotten_await_of_a_helper, "add the missing await"),
+        (forgotten_await_in_a_session, "add the missing await"),
+        (plain_def_with_an_async_helper, "await it in an `async def`"),
+        (plain_def_with_a_hidden_async_helper, "await it in an `async def`"),
+    ],
+)
+async def test_only_the_log_names_the_line_that_lacks_an_await(bench, caplog, function, advice):
+    lines, first = inspect.getsourcelines(function)
+    for role in ROLES:
+        caplog.clear()
+        reason = await run_as(bench, role, function)
+        assert f"so it did not run: {advice}" in reason, role
+        assert f" (at {__file__}:{first + len(lines) - 1})" in caplog.text, role
+        assert ".py" not in reason, role
 
 
 @pytest.mark.parametrize(
