@@ -256,14 +256,14 @@ class Operations:
             operation = self._operations.get(name)
             if operation is None:
                 raise ValueError(
-                    f"{what.value} of {name!r}: there is no such operation yet; register the operation first"
+                    f"{what.noun} of {name!r}: there is no such operation yet; register the operation first"
                 )
             if what in operation.after:
-                raise ValueError(f"the {what.value} of {name!r} is registered twice")
+                raise ValueError(f"the {what.noun} of {name!r} is registered twice")
             if After.UNDO in operation.after or (what is After.UNDO and operation.after):
                 raise ValueError(
-                    f"{name!r} cannot have both an undo and a confirm or cancel: register the saga step and the "
-                    "reservation as two operations"
+                    f"{name!r} cannot have both a compensation and a confirm or cancel: register the saga step and "
+                    "the reservation as two operations"
                 )
             operation.after[what] = operation.followed_by(what, self._adapted(function), self._threads)
             operation.add_result_type(operation.after[what].done.hint)

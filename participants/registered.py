@@ -29,7 +29,7 @@ from .events.payload import data_of
 
 
 class After(Enum):
-    """The kinds of function that follow an operation and receive its result. The values appear in messages."""
+    """The kinds of function that follow an operation and receive its result. The values name the decorators."""
 
     UNDO = "undo"
     """Compensates a saga step."""
@@ -37,6 +37,11 @@ class After(Enum):
     """Ends a reservation whose transaction commits."""
     CANCEL = "cancel"
     """Ends a reservation whose transaction aborts."""
+
+    @property
+    def noun(self) -> str:
+        """What messages call such a function."""
+        return "compensation" if self is After.UNDO else self.value
 
 
 _LACKS: Final = {
@@ -263,7 +268,7 @@ class RegisteredFunction:
 
     def followed_by(self, after: After, function: Callable[..., Any], threads: ThreadPool) -> "RegisteredFunction":
         """Wraps a compensation, confirm or cancel of this operation. Raises `TypeError` on a signature mismatch."""
-        what = f"{after.value} of {self.name!r}"
+        what = f"{after.noun} of {self.name!r}"
         parameters = signature_of(function).parameters
         if "done" in self.kinds:
             raise TypeError(f"{what}: the operation has a parameter 'done', but that name is reserved for its result")
@@ -275,7 +280,7 @@ class RegisteredFunction:
             raise TypeError(
                 f"{what}: its second parameter must be 'done', which receives the operation's result{advice}"
             )
-        found = RegisteredFunction(what, f"the {after.value} of {self.name}", function, threads, given=2)
+        found = RegisteredFunction(what, f"the {after.noun} of {self.name}", function, threads, given=2)
         bare_hints = hints_of(self.function)  # without constraints and validators
         for name, converter in found.kinds.items():
             if name not in self.kinds:

@@ -171,7 +171,7 @@ def rehearse(
     undo, operation = operations.taken_back_by(json_of(payload))
     if not changed and not operations.undoes_refused(json_of(payload), undo):
         warnings.warn(
-            f"{operation} changed no row, so this rehearsal has not tested its {undo.value}. Check that the database "
+            f"{operation} changed no row, so this rehearsal has not tested its {undo.noun}. Check that the database "
             "contains the rows that the payload refers to. If the operation is not meant to change rows, test it with "
             "`trial`",
             stacklevel=2,
@@ -204,7 +204,7 @@ async def rehearse_in(
         that were written for 0.2.0 do not exclude their audit tables in other databases.
     """
     undo, operation = sandbox.operations.taken_back_by(payload)
-    name = f"the {undo.value} of {operation}"
+    name = f"the {undo.noun} of {operation}"
     sandbox.noting = True
     changed = False
 
@@ -229,7 +229,7 @@ async def rehearse_in(
             try:
                 await run(_OWN, payload, then, result)
             except Refuse as refusal:
-                why = f"the {then.value} of {operation} would be retried forever, because it refuses: {refusal}"
+                why = f"the {then.noun} of {operation} would be retried forever, because it refuses: {refusal}"
                 raise WrongUndo(why) from refusal
         return await sandbox.changes()
 

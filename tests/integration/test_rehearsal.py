@@ -212,7 +212,7 @@ def test_a_bad_undo_is_found_by_table_and_column(kind: Kind, what: str) -> None:
     with pytest.raises(AssertionError) as caught:
         rehearse(kind.source, kind.operations(DO, undo), PAY)
     first, *lines = str(caught.value).splitlines()
-    assert first == "the undo of pay does not restore the data:"
+    assert first == "the compensation of pay does not restore the data:"
     assert any(re.search(f"^  {expected}", line) for line in lines), lines
     # Two of them are right as long as nobody else works.
     with nullcontext() if expected.endswith(f"{OTHERS}$") else pytest.raises(AssertionError):
@@ -346,7 +346,7 @@ def test_expected_differences_can_be_declared(kind: Kind) -> None:
 
 
 def test_an_undo_that_refuses_is_named(kind: Kind) -> None:
-    with pytest.raises(AssertionError, match="the undo of pay would be retried forever, because it refuses: constr"):
+    with pytest.raises(AssertionError, match="compensation of pay would be retried forever, because it refuses: con"):
         rehearse(kind.source, kind.operations(DO, ["INSERT INTO tally VALUES ('ann', 1)"]), PAY)
 
 
@@ -479,8 +479,9 @@ def test_a_rehearsal_fails_if_a_function_writes_through_a_separate_engine(kind: 
 
 def test_a_rehearsal_warns_if_the_operation_changes_no_row(kind: Kind) -> None:
     operations = kind.operations(DO[:1], [])
+    warning = "pay changed no row, so this rehearsal has not tested its compensation"
     for payload in (PAY | {"name": "nobody"}, PAY | {"cents": 0}):
-        with pytest.warns(UserWarning, match="pay changed no row, so this rehearsal has not tested its undo") as caught:
+        with pytest.warns(UserWarning, match=warning) as caught:
             rehearse(kind.source, operations, payload, meanwhile=[PAY])
         assert [each.filename for each in caught] == [__file__]
 

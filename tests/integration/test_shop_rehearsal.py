@@ -168,7 +168,7 @@ def test_the_first_bad_undo_of_a_file_is_shown(
     words += ["--rehearse", tmp_path / "payloads"]
     assert main([*map(str, words)]) == 1
     assert capsys.readouterr().out.splitlines() == [
-        "line 2: the undo of pay does not restore the data:",
+        "line 2: the compensation of pay does not restore the data:",
         "  account: balance_cents is 0 and should be 5000 (account='ann')",
         "If a difference is intended, name its column or table with --but-for.",
         "pay: 2 payloads compensated incorrectly, starting on line 2",

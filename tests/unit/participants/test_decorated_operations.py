@@ -249,7 +249,7 @@ async def in_an_async_block(_branch, done):
 @pytest.mark.parametrize("compensation", [in_a_block, in_an_async_block])
 async def test_a_compensation_that_only_makes_a_context_manager_fails(operations, compensation):
     operations.operation("pay")(lambda _branch: None).undo(compensation)
-    with pytest.raises(Refuse, match="is_generator: the undo of pay returned a context manager"):
+    with pytest.raises(Refuse, match="is_generator: the compensation of pay returned a context manager"):
         undo(operations)
     with pytest.raises(Refuse, match="is_generator"):
         await operations.followed(After.UNDO, object(), payload(), None, within_s=60)

@@ -282,7 +282,7 @@ class Booking:
 def test_a_compensation_is_not_stuck_on_a_value_that_fails_validation(caplog):
     for done in undone(echoing(list[Booking]), '[{"day":"2026-01-31","paid":1}]'):  # SQLite has no booleans
         assert done == [Booking(date(2026, 1, 31), 1)]
-    assert "the undo of echo: done[0].paid is invalid" in caplog.text
+    assert "the compensation of echo: done[0].paid is invalid" in caplog.text
     for done in undone(echoing(Booking | None), '{"day":"2020-01-31","paid":true}'):
         assert (type(done), done.day, done.notes) == (Booking, date(2020, 1, 31), [])
     for done in undone(echoing(Award), '{"owner":"ann","amount":"-5"}'):

@@ -286,7 +286,7 @@ def test_an_operation_is_a_step_or_a_reservation_and_not_both() -> None:
 
     known = reserving()
     for register, name in ((known.undo, "hold"), (known.confirm, "charge"), (known.cancel, "charge")):
-        with pytest.raises(ValueError, match="cannot have both an undo and a confirm or cancel"):
+        with pytest.raises(ValueError, match="cannot have both a compensation and a confirm or cancel"):
             register(name)(fits)
     with pytest.raises(ValueError, match="the confirm of 'hold' is registered twice"):
         known.confirm("hold")(fits)

@@ -230,4 +230,4 @@ async def test_sqlite_names_async_functions_when_it_opens(tmp_path, caplog):
     manager = SqliteManager(tmp_path / "shop.db", operations)
     await manager.open()
     await manager.close()
-    assert "these will fail with is_async: the undo of charge. " in caplog.text
+    assert "these will fail with is_async: the compensation of charge. " in caplog.text
