@@ -250,6 +250,9 @@ class Operations:
         return self._after(After.CANCEL, name)
 
     def _after(self, what: After, name: str) -> Callable[[F], F]:
+        if callable(name):
+            return _without_name(what, name)
+
         def register(function: Any = None) -> Any:
             if function is None:  # `@reserve.undo()`, by analogy with `@operations.operation()`
                 return register
@@ -543,6 +546,24 @@ def result_of(value: object, most: int | None = None) -> bytes | None:
 def refused(key: BranchId, refusal: Refuse) -> Refused:
     """Converts a `Refuse` exception to the answer for the coordinator."""
     return Refused(gid=key.gid, branch=key.branch, reason=refusal.reason, retryable=refusal.retryable)
+
+
+def _without_name(what: After, given: object) -> Callable[[F], F]:
+    """Reports `@operations.undo` without a name, and `@operations.undo(function)`.
+
+    The first form only logs an error, because a service that contains it can still run everything else.
+    """
+    problem = (
+        f"@operations.{what.value} needs the name of an operation, but was given the function "
+        f"{getattr(given, '__name__', given)}, so no {what.noun} was registered. For an operation named book, write "
+        f'@operations.{what.value}("book") or @book.{what.value}'
+    )
+    _log.error("%s", problem)
+
+    def reject(_function: F) -> F:
+        raise ValueError(problem)
+
+    return reject
 
 
 def refusal_of(error: BaseException, about: BranchId | str) -> Refuse:

@@ -231,3 +231,19 @@ async def test_sqlite_names_async_functions_when_it_opens(tmp_path, caplog):
     await manager.open()
     await manager.close()
     assert "these will fail with is_async: the compensation of charge. " in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["undo", "confirm", "cancel"])
+def test_a_decorator_without_the_name_of_its_operation_is_reported(caplog, kind):
+    operations = Operations()
+    decorator = getattr(operations, kind)
+
+    @operations.operation
+    def pay(branch): ...
+
+    @decorator
+    def refund(branch, done): ...
+
+    assert f"@operations.{kind} needs the name of an operation, but was given the function refund" in caplog.text
+    with pytest.raises(ValueError, match="needs the name of an operation, but was given the function pay"):
+        decorator(pay)(lambda _branch, _done: None)
