@@ -7,7 +7,7 @@ import logging
 import sys
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from ..protocol.transaction import Decision, State
@@ -191,8 +191,9 @@ class TransactionResult:
         if branch.state in ("waiting", "running", "started"):
             raise LookupError(f"{name} of {self.gid} has no result yet: wait until the saga has ended")
         try:
-            convert = call.returns.convert if branch.result is None else partial(call.returns.restore, what=name)
-            return cast("R", convert(branch.result))
+            if branch.result is None:
+                return cast("R", call.returns.convert(None))
+            return cast("R", call.returns.restore(branch.result, f"{name} of {self.gid}: result"))
         except Mismatch as error:
             raise LookupError(f"{name} of {self.gid} returned None, or its result is no longer retained") from error
 

@@ -56,6 +56,8 @@ def _sign_of_error(value: object) -> str | None:
     """Describes the sign without the error's text, which can contain personal data."""
     if value is False:
         return "False"
+    if (text := _text_of(value)) is not None:
+        return f"the status {text!r}" if text.lower() in _FAILED_STATUSES else None
     if type(value) is tuple:
         is_error = len(value) in (2, 3) and value[0] is False and type(value[-1]) is str
         return "a tuple with False and a string" if is_error else None

@@ -91,6 +91,8 @@ async def test_the_warning_is_repeated_only_if_no_caller_receives_the_result(ben
     ("result", "sign"),
     [
         ({"ok": False}, "a result with ok=False"),
+        ("error", "the status 'error'"),
+        (Status.DECLINED, "the status 'failed'"),
         ({"status": "FAILED"}, "a result with status='FAILED'"),
         ({"status": Status.DECLINED}, "a result with status='failed'"),
         ({"status": TextStatus.ERROR}, "a result with status='error'"),
@@ -131,7 +133,8 @@ async def test_the_warning_names_the_sign_of_failure(bench, caplog, result, sign
         SlottedReply.__new__(SlottedReply),
         TupleReply(5, None),
         Lazy(),
-        "error",
+        "no error",
+        Status.PAID,
     ],
 )
 async def test_an_ordinary_result_causes_no_warning(bench, caplog, result):
