@@ -57,6 +57,7 @@ from .references import (
     never_awaited,
     tasks_of,
     unfinished_elsewhere,
+    warn_of_ignored_statement,
     watch_dropped_coroutines,
 )
 from .returned_futures import RETURNED_FUTURE, is_unconfirmed_future
@@ -100,7 +101,7 @@ class Call(NamedTuple):
     def run(self, branch: object, kind: str = "operation") -> Any:
         """Runs the function on a synchronous branch. Raises what the function raises, and `Refuse` for a mistake."""
         call = self._begin(branch)
-        call.in_thread = True
+        call.in_thread = call.on_sqlite = True
         token = current_call.set(call)
         calls_by_branch[id(call.branch)] = call
         try:
@@ -127,7 +128,7 @@ class Call(NamedTuple):
         on_new_task(_follow)
         watch_dropped_generators()
         call = self._begin(branch)
-        call.task = asyncio.current_task()
+        call.task, call.is_async = asyncio.current_task(), self.placement is None
         limit = WorkLimit(within_s)
         try:
             async with asyncio.timeout_at(limit.deadline_s):
@@ -252,12 +253,16 @@ def _discard_unstarted(call: RunningCall, error: BaseException) -> None:
     if not call.unstarted:
         return
     tasks: dict[object, asyncio.Task[Any]] = {task.get_coro(): task for task in tasks_of(call)}
-    for coroutine in filter(is_unstarted, call.unstarted.values()):
+    for site, coroutine in call.unstarted.items():
+        if not is_unstarted(coroutine):
+            continue
         if coroutine in tasks:
             tasks[coroutine].cancel()
             continue
         if isinstance(error, TypeError | AttributeError):  # the function took the coroutine for its result
             never_awaited(call, coroutine)
+        elif isinstance(error, Refuse) and call.mistake is None:
+            warn_of_ignored_statement(call, site, coroutine)
         coroutine.close()
 
 
@@ -328,8 +333,9 @@ def _report_unsaved_changes(call: RunningCall) -> None:
 def _report_outside_work(call: RunningCall, value: object) -> None:
     """These are only alarms, because the work may be optional, and the branch's own work is complete."""
     if call.unawaited is not None:
+        where = "" if call.unawaited_site is None else f" (at {call.unawaited_site})"
         what = (
-            f"called {call.unawaited}() without await, so that call did not run. Await it, or "
+            f"called {call.unawaited}() without await, so that call did not run{where}. Await it, or "
             "use a synchronous client in a plain function"
         )
         call.alarm(what, is_loss=True, fails_rehearsal=False)

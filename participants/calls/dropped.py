@@ -53,18 +53,34 @@ def _thread_local() -> Any:
 _in_thread: Final = _thread_local()
 """The details of this thread's last collection, as the attributes `start` and `stop`."""
 
+_handlers: Final[list[Callable[[Coroutine[Any, Any, Any]], bool]]] = []
+
 
 @cache
 def on_dropped_coroutine(handle: Callable[[Coroutine[Any, Any, Any]], bool]) -> None:
     """From now on, calls `handle` with each dropped coroutine. If it returns False, Python warns as usual."""
-    warn = vars(warnings)["_warn_unawaited_coroutine"]
+    _handlers.append(handle)
+    _intercept_warning()
+    _watch_collector()
 
-    def notice(coroutine: Coroutine[Any, Any, Any]) -> None:
-        if not handle(coroutine):
+
+@cache
+def _intercept_warning() -> None:
+    warn = vars(warnings)["_warn_unawaited_coroutine"]
+    is_pythons_own = getattr(warn, "__module__", None) in ("warnings", "_py_warnings")
+
+    def notice(coroutine: "CoroutineType[Any, Any, Any]") -> None:
+        for handle in reversed(_handlers):
+            if handle(coroutine):
+                return
+        if is_pythons_own and coroutine.cr_origin is None:
+            # Python's function would attribute the warning to this line, instead of the application's.
+            text = f"coroutine '{coroutine.__qualname__}' was never awaited"
+            warnings.warn(text, RuntimeWarning, stacklevel=2, source=coroutine)
+        else:
             warn(coroutine)
 
     vars(warnings)["_warn_unawaited_coroutine"] = notice
-    _watch_collector()
 
 
 @cache
@@ -79,17 +95,12 @@ def is_collected() -> bool:
     return hasattr(_in_thread, "start") and _in_thread.start is _latest.details
 
 
-def is_ignored_result() -> bool:
-    """Whether the coroutine is being dropped by a call that stands alone as a statement, such as `send(message)`.
+def site_of_ignored_result() -> CallSite | None:
+    """The line that is dropping the coroutine, if its call stands alone as a statement, such as `send(message)`.
 
     That is certainly a mistake. Correct code drops coroutines in other ways, for example when a timeout interrupts
     `rate_limited(send(message))` before `send` has started.
     """
-    return site_of_ignored_result() is not None
-
-
-def site_of_ignored_result() -> CallSite | None:
-    """The location of that statement, or None if the coroutine is being dropped in another way."""
     frame = currentframe()
     while frame is not None and frame.f_globals.get("__package__") == __package__:
         frame = frame.f_back

@@ -18,7 +18,6 @@ from typing import Any, Final
 from .call_site import CallSite
 from .dropped import (
     is_collected,
-    is_ignored_result,
     is_off_loop,
     of_unknown_origin,
     on_dropped_coroutine,
@@ -40,11 +39,6 @@ _DONE_BY_BLOCK: Final = frozenset({"AsyncSession.commit", "AsyncSession.flush", 
 
 _SHARED: Final = (type, ModuleType, asyncio.AbstractEventLoop, asyncio.Future, RunningCall)
 """These lead to all of the process, and say nothing about one coroutine."""
-
-_AWAIT_OR_STAY_SYNCHRONOUS: Final = (
-    "await it in an `async def`. If the function should be synchronous, annotate its branch as SyncPostgresBranch or"
-    " SyncMariaDbBranch, and use no async decorator. On SQLite, helpers must be plain functions"
-)
 
 
 def watch_dropped_coroutines() -> None:
@@ -90,10 +84,10 @@ def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
 
 
 def _note_other_coroutine(call: RunningCall, name: str) -> None:
-    if is_ignored_result():
-        call.unawaited = call.unawaited or name
-    else:
+    if (site := site_of_ignored_result()) is None:
         _warn_of_dropped(call.name, name)
+    elif call.unawaited is None:
+        call.unawaited, call.unawaited_site = name, site
 
 
 @lru_cache(maxsize=256)  # once for each pair
@@ -131,9 +125,41 @@ def _deferred(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> bool:
 def never_awaited(call: RunningCall, coroutine: Coroutine[Any, Any, Any], site: CallSite | None = None) -> None:
     """Fails `call` because of `coroutine`. site: where it was created, which `call` already knows for a statement."""
     site = site or next((key for key, each in call.unstarted.copy().items() if each is coroutine), None)
-    advice = "add the missing await" if site is not None and site.can_await else _AWAIT_OR_STAY_SYNCHRONOUS
     name = getattr(coroutine, "__qualname__", coroutine)
-    call.fail("not_awaited", f"called {name}() without await, so it did not run: {advice}", site)
+    call.fail("not_awaited", f"called {name}() without await, so it did not run: {_advice(call, site)}", site)
+
+
+def _advice(call: RunningCall, site: CallSite | None) -> str:
+    """How to run a coroutine, which depends on the kind of function that has created it."""
+    if call.on_sqlite:
+        return "on SQLite, write helpers as plain `def`s"
+    if call.is_async if site is None else site.can_await:
+        return "add the missing await"
+    if call.in_thread:
+        return "use branch.run(helper, ...), or await it in an `async def`"
+    return (
+        "await it in an `async def`. A plain `def` gets an async branch if it refers to any async code. To keep it"
+        " synchronous, annotate its branch as SyncPostgresBranch or SyncMariaDbBranch, and use no async decorator"
+    )
+
+
+def warn_of_ignored_statement(call: RunningCall, site: CallSite, coroutine: Coroutine[Any, Any, Any]) -> None:
+    """Warns that `call` has refused without running a statement, as after `if branch.fetchval(...): raise Refuse`.
+
+    The refusal keeps its reason, because a correct function may also create a statement that it then does not need.
+    """
+    _warn_of_refusal(call.name, getattr(coroutine, "__qualname__", "a statement"), str(site))
+
+
+@lru_cache(maxsize=256)  # once for each line
+def _warn_of_refusal(function: str, statement: str, site: str) -> None:
+    _log.warning(
+        "%s raised Refuse, but never awaited its call of %s() (at %s). If the refusal depends on the result of that "
+        "call, add the missing await",
+        function,
+        statement,
+        site,
+    )
 
 
 def unfinished_elsewhere(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> None:

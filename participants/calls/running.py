@@ -64,10 +64,12 @@ class RunningCall:
         "history",
         "in_batch",
         "in_thread",
+        "is_async",
         "latest_request",
         "lent",
         "mistake",
         "name",
+        "on_sqlite",
         "other_sessions",
         "over",
         "own_timeouts",
@@ -78,6 +80,7 @@ class RunningCall:
         "tasks",
         "tree",
         "unawaited",
+        "unawaited_site",
         "unstarted",
         "writes",
         "wrote_outside",
@@ -97,6 +100,9 @@ class RunningCall:
         """The function handles one of several events that share the branch."""
         self.in_thread = False
         """The function runs in a thread, with a synchronous branch."""
+        self.is_async = False
+        """The function is an `async def`."""
+        self.on_sqlite = False
         self.restarts = False
         """The function has failed in its thread for lack of an event loop, and will be called on the loop."""
         self.mistake: Refuse | None = None
@@ -105,6 +111,7 @@ class RunningCall:
         """Statements that were created and have not begun to run."""
         self.unawaited: str | None = None
         """The name of the first async call that certainly lacked an `await`, but did not involve the branch."""
+        self.unawaited_site: CallSite | None = None
         self.elsewhere: dict[object, Coroutine[Any, Any, Any]] = {}
         """Coroutines that must not be left unfinished, and that other threads or unrelated tasks have created."""
         self.blocks: dict[Any, str] = {}

@@ -225,7 +225,7 @@ class Worker:
         """
 
         def work() -> None:
-            self._operations.call_after(what, payload, result).run(branch, what.value)
+            self._operations.call_after(what, payload, result).run(branch, what.noun)
 
         with self._step(key) as branch:
             self._called(branch, work)

@@ -15,8 +15,9 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from outlast import Refuse, testing
-from outlast.participants.calls import joining, running
+from outlast import Operations, Refuse, testing
+from outlast.participants.calls import joining, references, running
+from outlast.participants.postgres import SyncPostgresBranch
 from tests.support.mariadb_bench import bench as mariadb_bench
 from tests.support.postgres_bench import bench as postgres_bench
 from tests.support.roles import PAY, ROLES, registered, run_as
@@ -162,7 +163,7 @@ async def test_work_that_did_not_run_is_never_committed(bench, function, code):
         (forgotten_await_of_a_helper, "add the missing await"),
         (forgotten_await_in_a_session, "add the missing await"),
         (plain_def_with_an_async_helper, "await it in an `async def`"),
-        (plain_def_with_a_hidden_async_helper, "await it in an `async def`"),
+        (plain_def_with_a_hidden_async_helper, "use branch.run(helper, ...)"),
     ],
 )
 async def test_only_the_log_names_the_line_that_lacks_an_await(bench, caplog, function, advice):
@@ -173,6 +174,54 @@ async def test_only_the_log_names_the_line_that_lacks_an_await(bench, caplog, fu
         assert f"so it did not run: {advice}" in reason, role
         assert f" (at {__file__}:{first + len(lines) - 1})" in caplog.text, role
         assert ".py" not in reason, role
+
+
+async def checks_a_helper_without_await(branch):
+    if pay_later(branch):
+        raise Refuse("paid")
+
+
+async def assigns_a_helper_without_await(branch):
+    _paid = pay_later(branch)
+
+
+def declared_synchronous(branch: SyncPostgresBranch):
+    pay_later(branch)
+
+
+@pytest.mark.parametrize(
+    ("function", "advice"),
+    [
+        (checks_a_helper_without_await, "add the missing await"),
+        (assigns_a_helper_without_await, "add the missing await"),
+        (declared_synchronous, "use branch.run(helper, ...), or await it in an `async def`"),
+    ],
+)
+async def test_the_advice_for_a_missing_await_fits_the_function(postgres_bench, function, advice):
+    operations = Operations()
+    operations.operation("work")(function)
+    await postgres_bench.restart(operations)
+    assert (await postgres_bench.prepare(postgres_bench.gid(), op="work")).reason.endswith(advice)
+
+
+async def refuses_without_awaiting_its_query(branch):
+    if branch.fetch("SELECT 1 FROM account WHERE name = 'nobody'"):
+        raise Refuse("duplicate")
+
+
+async def refuses_after_awaiting_its_query(branch):
+    if await branch.fetch("SELECT 1 FROM account WHERE name = 'ann'"):
+        raise Refuse("duplicate")
+
+
+async def test_a_refusal_after_a_query_that_never_ran_causes_one_warning(bench, caplog):
+    references._warn_of_refusal.cache_clear()
+    assert await run_as(bench, "operation", refuses_after_awaiting_its_query) == "duplicate"
+    assert "never awaited" not in caplog.text
+    for _ in range(2):
+        assert await run_as(bench, "operation", refuses_without_awaiting_its_query) == "duplicate"
+    line = refuses_without_awaiting_its_query.__code__.co_firstlineno + 1
+    assert caplog.text.count(f"never awaited its call of branch.fetch() (at {__file__}:{line})") == 1
 
 
 @pytest.mark.parametrize(
@@ -961,9 +1010,12 @@ def cannot_await_a_message(branch):
 @pytest.mark.parametrize("role", ROLES)
 @pytest.mark.parametrize("work", [forgets_to_await_a_message, cannot_await_a_message])
 async def test_a_missing_await_outside_the_branch_raises_an_alarm(postgres_bench, role, work):
-    with running.recorded_alarms() as alarms, pytest.warns(RuntimeWarning, match="never awaited"):
+    with running.recorded_alarms() as alarms, pytest.warns(RuntimeWarning, match="never awaited") as warned:
         assert await run_as(postgres_bench, role, work) is None
+    line = work.__code__.co_firstlineno + 2
     assert ["called send_to_broker() without await" in each for each in alarms] == [True]
+    assert f"(at {__file__}:{line})" in alarms[0]
+    assert (__file__, line) in [(each.filename, each.lineno) for each in warned]
     assert await postgres_bench.balance("ann") == 99
 
 

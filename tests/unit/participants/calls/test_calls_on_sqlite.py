@@ -58,3 +58,8 @@ async def test_the_refusal_of_a_generator_expression_does_not_mention_yield(benc
     reason = await run_as(bench, "operation", lambda branch: (branch.execute(PAY) for _ in range(2)))
     assert reason.startswith("is_generator: ")
     assert reason.endswith("return a list instead")
+
+
+async def test_the_advice_for_an_async_helper_does_not_suggest_await(bench):
+    reason = await run_as(bench, "operation", calls_an_async_helper)
+    assert reason.endswith("so it did not run: on SQLite, write helpers as plain `def`s")

@@ -66,3 +66,27 @@ def test_only_the_collecting_thread_is_in_a_collection():
         del garbage
         gc.collect()
     assert [*seen, is_collected()] == [True, False, False]
+
+
+DROPS_COROUTINES = """
+import sys
+from outlast.participants.calls.dropped import on_dropped_coroutine
+
+async def send(): ...
+
+if sys.argv[1] == "watched":
+    on_dropped_coroutine(lambda coroutine: False)
+    on_dropped_coroutine(lambda coroutine: False)
+send()
+send()
+"""
+
+
+def test_pythons_warning_about_an_unrelated_coroutine_is_unchanged(tmp_path):
+    (program := tmp_path / "program.py").write_text(DROPS_COROUTINES)
+    plain, watched = (
+        subprocess.run([sys.executable, program, mode], capture_output=True, text=True, check=True).stderr
+        for mode in ("plain", "watched")
+    )
+    assert plain.count("coroutine 'send' was never awaited") == 2
+    assert watched == plain
