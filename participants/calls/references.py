@@ -136,10 +136,16 @@ def _advice(call: RunningCall, site: CallSite | None) -> str:
     if call.is_async if site is None else site.can_await:
         return "add the missing await"
     if call.in_thread:
-        return "use branch.run(helper, ...), or await it in an `async def`"
+        return "use branch.run(helper, ...), which passes the branch for you, or await it in an `async def`"
+    if call.is_async:
+        return (
+            "the call is in a plain function that has an async branch. Make that function an `async def`, and await"
+            " both the function and the call. If the operation should be synchronous, remove its async decorator"
+        )
     return (
         "await it in an `async def`. A plain `def` gets an async branch if it refers to any async code. To keep it"
-        " synchronous, annotate its branch as SyncPostgresBranch or SyncMariaDbBranch, and use no async decorator"
+        " synchronous, annotate its branch as SyncPostgresBranch or SyncMariaDbBranch, use no async decorator, and call"
+        " async helpers with branch.run(helper, ...)"
     )
 
 

@@ -185,6 +185,10 @@ async def assigns_a_helper_without_await(branch):
     _paid = pay_later(branch)
 
 
+async def calls_a_plain_helper(branch):
+    plain_def(branch)
+
+
 def declared_synchronous(branch: SyncPostgresBranch):
     pay_later(branch)
 
@@ -194,14 +198,15 @@ def declared_synchronous(branch: SyncPostgresBranch):
     [
         (checks_a_helper_without_await, "add the missing await"),
         (assigns_a_helper_without_await, "add the missing await"),
-        (declared_synchronous, "use branch.run(helper, ...), or await it in an `async def`"),
+        (declared_synchronous, "use branch.run(helper, ...), which passes the branch for you"),
+        (calls_a_plain_helper, "the call is in a plain function that has an async branch"),
     ],
 )
 async def test_the_advice_for_a_missing_await_fits_the_function(postgres_bench, function, advice):
     operations = Operations()
     operations.operation("work")(function)
     await postgres_bench.restart(operations)
-    assert (await postgres_bench.prepare(postgres_bench.gid(), op="work")).reason.endswith(advice)
+    assert f"did not run: {advice}" in (await postgres_bench.prepare(postgres_bench.gid(), op="work")).reason
 
 
 async def refuses_without_awaiting_its_query(branch):
