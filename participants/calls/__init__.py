@@ -15,6 +15,8 @@
     sync_branch          the base class of the branches that functions receive in a thread
     tracking             sees the statements and blocks that a function starts on an async branch
     dropped              reports coroutines that are dropped without being awaited
+    missing_await        fails a call, or warns, because of such a coroutine
+    unwinding            tells whether an exception has caused a coroutine to be dropped
     new_tasks            follows the coroutines that tasks take as arguments or return
     patching             wraps methods of other libraries
     references           finds the coroutines and tasks that hold a branch

@@ -47,19 +47,12 @@ from .early_failures import report_early_failures, watch_for_failure
 from .error_results import check_error_result
 from .generator_exit import watch_dropped_generators
 from .joining import wait_for_tasks
+from .missing_await import never_awaited, settle_dropped, unfinished_elsewhere, warn_of_ignored_statement
 from .new_tasks import is_unstarted, on_new_task
 from .outcomes import Refuse, ungrouped
 from .outside_writes import watch_libraries
 from .placement import Placement
-from .references import (
-    close_cancelled,
-    follow_task,
-    never_awaited,
-    tasks_of,
-    unfinished_elsewhere,
-    warn_of_ignored_statement,
-    watch_dropped_coroutines,
-)
+from .references import close_cancelled, follow_task, tasks_of, watch_dropped_coroutines
 from .returned_futures import RETURNED_FUTURE, is_unconfirmed_future
 from .returned_values import check_ignored_result
 from .rollbacks import report_losses
@@ -281,6 +274,7 @@ def _require_complete(call: RunningCall, value: object) -> None:
     if isinstance(value, _GeneratorContextManagerBase):
         call.fail("is_generator", "returned a context manager, whose code does not run: enter it in a `with` block")
     close_cancelled(call)
+    settle_dropped(call)
     for coroutine in call.elsewhere.copy().values():
         if inspect.getcoroutinestate(coroutine) != inspect.CORO_CLOSED:
             unfinished_elsewhere(call, coroutine)
@@ -345,6 +339,7 @@ def _report_outside_work(call: RunningCall, value: object) -> None:
 
 def _raise_mistake(call: RunningCall, error: Exception) -> None:
     """Raises the recorded mistake, if any: it says more than the exception that followed from it."""
+    settle_dropped(call, error)
     if call.mistake is not None and call.mistake is not error:
         raise call.mistake from error
 

@@ -29,6 +29,9 @@ UNSENT_CALL: Final = (
     "call its function directly, with the branch as the first argument"
 )
 
+_TESTS: Final = ("POP_JUMP", "JUMP_IF", "TO_BOOL", "UNARY_NOT")
+"""The prefixes of the instructions that test a value. Their full names depend on the version of Python."""
+
 
 class _Latest:
     """Stores the attributes `start` and `stop` in one slot, so that it holds whichever was set last."""
@@ -101,10 +104,22 @@ def site_of_ignored_result() -> CallSite | None:
     That is certainly a mistake. Correct code drops coroutines in other ways, for example when a timeout interrupts
     `rate_limited(send(message))` before `send` has started.
     """
+    frame = dropping_frame()
+    return CallSite(frame) if frame is not None and frame.f_lasti in _ignored_results(frame.f_code) else None
+
+
+def site_of_tested_result() -> CallSite | None:
+    """The line that is dropping the coroutine, if it uses the call as a condition, as in `if is_blocked(branch):`."""
+    frame = dropping_frame()
+    return CallSite(frame) if frame is not None and frame.f_lasti in _tested_results(frame.f_code) else None
+
+
+def dropping_frame() -> FrameType | None:
+    """The frame that was running when the coroutine was dropped."""
     frame = currentframe()
     while frame is not None and frame.f_globals.get("__package__") == __package__:
         frame = frame.f_back
-    return CallSite(frame) if frame is not None and frame.f_lasti in _ignored_results(frame.f_code) else None
+    return frame
 
 
 def will_ignore_result(frame: FrameType) -> bool:
@@ -128,6 +143,15 @@ def _ignored_results(code: CodeType) -> frozenset[int]:
     """The offsets of the instructions that discard the result of a call."""
     pairs = pairwise(dis.get_instructions(code))
     return frozenset(each.offset for last, each in pairs if each.opname == "POP_TOP" and last.opname.startswith("CALL"))
+
+
+@lru_cache(maxsize=256)
+def _tested_results(code: CodeType) -> frozenset[int]:
+    """The offsets of the instructions that test the result of a call for truth, or for being None."""
+    pairs = pairwise(each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG")
+    return frozenset(
+        each.offset for last, each in pairs if each.opname.startswith(_TESTS) and last.opname.startswith("CALL")
+    )
 
 
 def of_unknown_origin(coroutine: Coroutine[Any, Any, Any]) -> str:

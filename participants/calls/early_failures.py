@@ -6,7 +6,7 @@ optional, as a prefetch is.
 """
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from inspect import getattr_static
 from traceback import walk_tb
@@ -17,6 +17,7 @@ from .left_tasks import IDENTIFIERS
 from .outcomes import Refuse, ungrouped
 from .running import OPERATION_IS_OVER, RunningCall
 from .task_tree import AnyTask, error_of, has_unretrieved_error, name_of
+from .unwinding import with_causes
 from .variable_loads import loads_in
 
 
@@ -70,23 +71,10 @@ def _report(call: RunningCall, task: AnyTask) -> None:
 def _has_lost_work(error: BaseException, wanted: Sequence[object]) -> bool:
     if isinstance(ungrouped(error), Refuse):
         return True
-    errors = list(_with_causes(error))
+    errors = list(with_causes(error))
     if any(type(each) is RuntimeError and str(each).startswith(OPERATION_IS_OVER) for each in errors):
         return False  # that mistake has an alarm of its own
     return any(_calls_branch(frame, wanted) for each in errors for frame, _ in walk_tb(each.__traceback__))
-
-
-def _with_causes(error: BaseException) -> Iterator[BaseException]:
-    """`error` and the exceptions behind it. A retry decorator, a timeout and a task group each raise their own."""
-    pending, seen = [error], set()
-    while pending:
-        if id(current := pending.pop()) in seen:
-            continue
-        seen.add(id(current))
-        yield current
-        pending += [each for each in (current.__cause__, current.__context__) if each is not None]
-        if isinstance(current, BaseExceptionGroup):
-            pending += current.exceptions
 
 
 def _calls_branch(frame: FrameType, wanted: Sequence[object]) -> bool:

@@ -7,26 +7,16 @@ branch are ignored. A dropped coroutine that does not hold it, such as `producer
 
 import asyncio
 import gc
-import logging
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextvars import Context
-from functools import lru_cache, partial
+from functools import partial
 from types import CellType, FunctionType, ModuleType
 from typing import Any, Final
 
-from .call_site import CallSite
-from .dropped import (
-    is_collected,
-    is_off_loop,
-    of_unknown_origin,
-    on_dropped_coroutine,
-    on_returned_coroutine,
-    site_of_ignored_result,
-)
+from .dropped import is_collected, is_off_loop, of_unknown_origin, on_dropped_coroutine, on_returned_coroutine
+from .missing_await import note_dropped, note_other_coroutine, unfinished_elsewhere
 from .running import RunningCall, calls_by_branch, current_call
-
-_log = logging.getLogger(__name__)
 
 _DEPTH: Final = 2
 """How many objects may lie between a coroutine's variable and the branch, as in `self.repository.branch`."""
@@ -66,10 +56,10 @@ def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
         return True
     report: Callable[[RunningCall, Coroutine[Any, Any, Any]], None]
     if call is not None and _concerns(call, coroutine):
-        report = partial(never_awaited, site=None if is_collected() else site_of_ignored_result())
+        report = note_dropped
     else:
         if call is not None and not call.over and not is_collected():
-            _note_other_coroutine(call, getattr(coroutine, "__qualname__", "a coroutine"))
+            note_other_coroutine(call, getattr(coroutine, "__qualname__", "a coroutine"))
         if not is_off_loop():
             return False
         call = next((each for each in calls_by_branch.copy().values() if _concerns(each, coroutine)), None)
@@ -81,23 +71,6 @@ def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
         return False
     report(call, coroutine)
     return True
-
-
-def _note_other_coroutine(call: RunningCall, name: str) -> None:
-    if (site := site_of_ignored_result()) is None:
-        _warn_of_dropped(call.name, name)
-    elif call.unawaited is None:
-        call.unawaited, call.unawaited_site = name, site
-
-
-@lru_cache(maxsize=256)  # once for each pair
-def _warn_of_dropped(function: str, coroutine: str) -> None:
-    _log.warning(
-        "a call of %s() was never awaited while %s was running, so that call did not run. Unless it was cancelled or "
-        "is not needed, add the missing await",
-        coroutine,
-        function,
-    )
 
 
 def _concerns(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> bool:
@@ -120,62 +93,6 @@ def _deferred(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> bool:
             if id(session) in variables:
                 session.sync_session.block.commit_skipped = True
     return True
-
-
-def never_awaited(call: RunningCall, coroutine: Coroutine[Any, Any, Any], site: CallSite | None = None) -> None:
-    """Fails `call` because of `coroutine`. site: where it was created, which `call` already knows for a statement."""
-    site = site or next((key for key, each in call.unstarted.copy().items() if each is coroutine), None)
-    name = getattr(coroutine, "__qualname__", coroutine)
-    call.fail("not_awaited", f"called {name}() without await, so it did not run: {_advice(call, site)}", site)
-
-
-def _advice(call: RunningCall, site: CallSite | None) -> str:
-    """How to run a coroutine, which depends on the kind of function that has created it."""
-    if call.on_sqlite:
-        return "on SQLite, write helpers as plain `def`s"
-    if call.is_async if site is None else site.can_await:
-        return "add the missing await"
-    if call.in_thread:
-        return "use branch.run(helper, ...), which passes the branch for you, or await it in an `async def`"
-    if call.is_async:
-        return (
-            "the call is in a plain function that has an async branch. Make that function an `async def`, and await"
-            " both the function and the call. If the operation should be synchronous, remove its async decorator"
-        )
-    return (
-        "await it in an `async def`. A plain `def` gets an async branch if it refers to any async code. To keep it"
-        " synchronous, annotate its branch as SyncPostgresBranch or SyncMariaDbBranch, use no async decorator, and call"
-        " async helpers with branch.run(helper, ...)"
-    )
-
-
-def warn_of_ignored_statement(call: RunningCall, site: CallSite, coroutine: Coroutine[Any, Any, Any]) -> None:
-    """Warns that `call` has refused without running a statement, as after `if branch.fetchval(...): raise Refuse`.
-
-    The refusal keeps its reason, because a correct function may also create a statement that it then does not need.
-    """
-    _warn_of_refusal(call.name, getattr(coroutine, "__qualname__", "a statement"), str(site))
-
-
-@lru_cache(maxsize=256)  # once for each line
-def _warn_of_refusal(function: str, statement: str, site: str) -> None:
-    _log.warning(
-        "%s raised Refuse, but never awaited its call of %s() (at %s). If the refusal depends on the result of that "
-        "call, add the missing await",
-        function,
-        statement,
-        site,
-    )
-
-
-def unfinished_elsewhere(call: RunningCall, coroutine: Coroutine[Any, Any, Any]) -> None:
-    """Fails `call` because of `coroutine`, which comes from another thread or from a task that is not the call's."""
-    call.fail(
-        "not_awaited",
-        f"called {getattr(coroutine, '__qualname__', coroutine)}() in another thread or task, and nothing awaited it:"
-        " await it in the function itself, or make the function and its helpers plain `def`s, which run in a thread"
-        " with a synchronous branch",
-    )
 
 
 def tasks_of(call: RunningCall) -> Iterator[asyncio.Task[Any]]:

@@ -11,8 +11,9 @@ from itertools import islice
 from types import CoroutineType, FunctionType, GeneratorType, MethodType, SimpleNamespace
 from typing import Any, Final
 
+from .missing_await import never_awaited
 from .new_tasks import is_unstarted
-from .references import holds, never_awaited, referents_of
+from .references import holds, referents_of
 from .returned_futures import RETURNED_FUTURE, is_unconfirmed_future
 from .running import RunningCall
 

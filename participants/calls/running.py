@@ -20,6 +20,7 @@ from .new_tasks import FollowedTasks
 from .other_sessions import OtherSessions
 from .outcomes import Refuse
 from .task_tree import TaskTree
+from .unwinding import Drop
 from .write_history import WriteHistory
 
 _log = logging.getLogger(__name__)
@@ -56,6 +57,7 @@ class RunningCall:
         "busy",
         "caught_errors",
         "created_started",
+        "dropped",
         "elsewhere",
         "failed",
         "failed_tasks",
@@ -109,6 +111,8 @@ class RunningCall:
         """The first mistake. It fails the call even if the function catches the exception."""
         self.unstarted: dict[CallSite, Coroutine[Any, Any, Any]] = {}
         """Statements that were created and have not begun to run."""
+        self.dropped: Drop | None = None
+        """The first coroutine that held the branch and was dropped, perhaps only because of an exception."""
         self.unawaited: str | None = None
         """The name of the first async call that certainly lacked an `await`, but did not involve the branch."""
         self.unawaited_site: CallSite | None = None

@@ -16,7 +16,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from outlast import Operations, Refuse, testing
-from outlast.participants.calls import joining, references, running
+from outlast.participants.calls import joining, missing_await, running
 from outlast.participants.postgres import SyncPostgresBranch
 from tests.support.mariadb_bench import bench as mariadb_bench
 from tests.support.postgres_bench import bench as postgres_bench
@@ -209,6 +209,122 @@ async def test_the_advice_for_a_missing_await_fits_the_function(postgres_bench, 
     assert f"did not run: {advice}" in (await postgres_bench.prepare(postgres_bench.gid(), op="work")).reason
 
 
+async def test_the_log_names_a_condition_that_lacks_an_await(postgres_bench, caplog):
+    assert (await run_as(postgres_bench, "operation", checks_a_helper_without_await)).startswith("not_awaited")
+    assert f" (at {__file__}:{checks_a_helper_without_await.__code__.co_firstlineno + 1})" in caplog.text
+
+
+async def fail_with(branch, error):
+    await branch.execute(PAY)
+    raise error
+
+
+def fail_at_once(error):
+    raise error
+
+
+async def runs_steps(branch, error):
+    for step in [fail_with(branch, error), pay_later(branch)]:
+        await step
+
+
+async def runs_steps_in_savepoints(branch, error):
+    for step in [fail_with(branch, error), pay_later(branch)]:
+        async with branch.transaction():
+            await step
+
+
+async def runs_steps_with_cleanup(branch, error):
+    for step in [fail_with(branch, error), pay_later(branch)]:
+        try:
+            await step
+        finally:
+            await asyncio.sleep(0)
+
+
+async def validates_between_steps(branch, error):
+    for step in [pay_later(branch), pay_later(branch)]:
+        await step
+        fail_at_once(error)
+
+
+async def translates_the_error_of_a_step(branch, error):
+    try:
+        for step in [fail_with(branch, KeyError("ann")), pay_later(branch)]:
+            await step
+    except KeyError:
+        raise error from None
+
+
+async def fails_in_a_later_argument(branch, error):
+    await asyncio.wait_for(pay_later(branch), timeout=fail_at_once(error))
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        runs_steps,
+        runs_steps_in_savepoints,
+        runs_steps_with_cleanup,
+        validates_between_steps,
+        translates_the_error_of_a_step,
+        fails_in_a_later_argument,
+    ],
+)
+async def test_an_exception_that_skips_later_steps_keeps_its_reason(postgres_bench, caplog, function):
+    async def answer_to(work):
+        await postgres_bench.restart(registered("operation", work))
+        return await postgres_bench.prepare(postgres_bench.gid(), op="work")
+
+    for make_error in (lambda: Refuse("busy", retryable=True), lambda: ValueError("no such account")):
+        expected = await answer_to(lambda branch, make_error=make_error: fail_with(branch, make_error()))
+        answer = await answer_to(lambda branch, make_error=make_error: function(branch, make_error()))
+        assert (answer.reason, answer.retryable) == (expected.reason, expected.retryable)
+    assert "not_awaited" not in caplog.text
+    assert await postgres_bench.balance("ann") == 100
+
+
+async def swallows_the_error_of_a_step(branch):
+    with suppress(KeyError):
+        await runs_steps(branch, KeyError("ann"))
+
+
+async def leaves_its_steps_early(branch):
+    for step in [pay_later(branch), pay_later(branch)]:
+        await step
+        break
+
+
+async def refuses_because_of_unawaited_checks(branch):
+    if any(pay_later(branch) for _ in range(2)):
+        raise Refuse("paid")
+
+
+async def refuses_after_a_comparison(branch):
+    if pay_later(branch) != 0:
+        raise Refuse("paid")
+
+
+async def calculates_with_a_coroutine(branch):
+    return pay_later(branch) + 1
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        swallows_the_error_of_a_step,
+        leaves_its_steps_early,
+        refuses_because_of_unawaited_checks,
+        refuses_after_a_comparison,
+        calculates_with_a_coroutine,
+    ],
+)
+async def test_a_dropped_helper_that_no_exception_explains_is_refused(postgres_bench, function):
+    for role in ROLES:
+        assert str(await run_as(postgres_bench, role, function)).startswith("not_awaited"), role
+        assert await postgres_bench.balance("ann") == 100
+
+
 async def refuses_without_awaiting_its_query(branch):
     if branch.fetch("SELECT 1 FROM account WHERE name = 'nobody'"):
         raise Refuse("duplicate")
@@ -220,7 +336,7 @@ async def refuses_after_awaiting_its_query(branch):
 
 
 async def test_a_refusal_after_a_query_that_never_ran_causes_one_warning(bench, caplog):
-    references._warn_of_refusal.cache_clear()
+    missing_await._warn_of_refusal.cache_clear()
     assert await run_as(bench, "operation", refuses_after_awaiting_its_query) == "duplicate"
     assert "never awaited" not in caplog.text
     for _ in range(2):
