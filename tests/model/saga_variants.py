@@ -211,7 +211,7 @@ SAGA_VARIANTS: Mapping[str, SagaVariant] = {
     "retry steps are sent early": SagaVariant(
         SagaRules(protocol=HurriesRetrySteps()),
         SagaScope({"r": (RETRY, ()), "a": (STEP, ())}),
-        "r is owed before the decision",
+        "r is a retry step, but is scheduled to run before the decision",
     ),
     "a refusal after the commit": SagaVariant(
         SagaRules(protocol=ChangesItsMind()), SagaScope(_CHAIN), "decision changed after the decision"

@@ -442,10 +442,12 @@ VARIANTS: Mapping[str, Variant] = {
     "a prepare while the application works": Variant(
         lambda: Rules(protocol=AsksWhileActive()),
         Scope(1, 0, _APPLICATION),
-        "a prepare is owed while the application is at work",
+        "a prepare is owed while the application is still active",
     ),
     "a prepare without a deadline": Variant(
-        lambda: Rules(protocol=NamesNoDeadline()), Scope(1, 0), "a prepare is owed with another deadline"
+        lambda: Rules(protocol=NamesNoDeadline()),
+        Scope(1, 0),
+        "a prepare is owed with a deadline other than the transaction's",
     ),
     "a commit that was not asked for": Variant(
         lambda: Rules(protocol=CommitsUnsealed()), Scope(1, 0, _APPLICATION), "committed without having been sealed"
