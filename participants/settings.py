@@ -120,13 +120,13 @@ class ServerSettings:
         if self.name is not None and (fault := fault_of(self.name)) is not None:
             raise SettingsError(f"name cannot be {fault}")
         if self.ask_backoff_s > self.ask_backoff_cap_s:
-            raise SettingsError("ask_backoff_s must not be above ask_backoff_cap_s")
+            raise SettingsError("ask_backoff_s must not exceed ask_backoff_cap_s")
         if self.working_limit > self.waiting_limit:
             raise SettingsError(
-                "working_limit must not be above waiting_limit, which also has to leave room for commits and aborts"
+                "working_limit must not exceed waiting_limit, which also has to leave room for commits and aborts"
             )
         if self.batch_items_limit > self.waiting_limit:
-            raise SettingsError("batch_items_limit must not be above waiting_limit: one batch must fit")
+            raise SettingsError("batch_items_limit must not exceed waiting_limit: one batch must fit")
         if (self.certificate is None) != (self.key is None):
             raise SettingsError("certificate and key must be set together")
         if self.client_ca is not None and (self.certificate is None or self.caller_token is None):

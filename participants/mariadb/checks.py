@@ -296,6 +296,8 @@ class Fitness:
         for wrong in (tables, lazy):
             if wrong is not None and self._unfit is None:
                 _log.error("ALARM: all branches are refused until this is fixed: %s", wrong)
+        if self._unfit is not None and tables is None and lazy is None:
+            _log.info("the server passes its checks again, so branches are no longer refused")
         self._unfit = None
         if lazy is not None:
             self._unfit = "unfit_server: a crash could lose prepared branches"

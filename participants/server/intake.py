@@ -159,6 +159,8 @@ class Intake:
         self._say_again_at = 0.0
         self._unsaid = 0
         """Failed batches that have not been logged yet."""
+        self._said_unavailable = False
+        """A failed batch has been logged, and no batch has succeeded since."""
 
     @property
     def working(self) -> int:
@@ -349,6 +351,9 @@ class Intake:
                 elif type(answer) is Contradicted:
                     _log_missing_record(outcome.envelope.message, answer)
                 outcome.tell(answer)
+            if self._said_unavailable and any(type(answer) is not Pending for answer in answers):
+                self._said_unavailable = False
+                _log.info("requests are succeeding again, after a batch had an unknown outcome")
         except Unavailable as error:
             self._say_unavailable(len(batch), error)
             for outcome in batch:
@@ -390,6 +395,7 @@ class Intake:
         more = f"; further failed batches since this was last logged: {self._unsaid}" if self._unsaid else ""
         _log.error("a batch of requests has an unknown outcome (batch size: %d): %s%s", messages, error, more)
         self._say_again_at, self._unsaid = now + _SAY_AGAIN_S, 0
+        self._said_unavailable = True
 
     def _release(self, outcome: Outcome) -> None:
         key = outcome.key

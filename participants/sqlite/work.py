@@ -102,7 +102,7 @@ class SqliteSettings:
                 raise DatabaseSettingsError(f"{name} must be positive, not {value}")
         if self.batch_limit > self.prepared_limit:
             raise DatabaseSettingsError(
-                f"batch_limit ({self.batch_limit}) must not be above prepared_limit ({self.prepared_limit})"
+                f"batch_limit ({self.batch_limit}) must not exceed prepared_limit ({self.prepared_limit})"
             )
 
 
@@ -311,7 +311,7 @@ class Worker:
     def _lock(self, changes: bytes, wanted: WantedLocks) -> None:
         """Adds what `changes` need to `wanted`. Raises `Refuse` when another branch holds one of the locks."""
         if len(changes) > self._settings.redo_limit_bytes:
-            raise Refuse(f"changes_too_large: {len(changes)} bytes, at most {self._settings.redo_limit_bytes}")
+            raise Refuse(f"changes_too_large: {len(changes)} bytes, but the limit is {self._settings.redo_limit_bytes}")
         try:
             wanted.add_changes(self._db, self.tables, changes)
         except UnicodeDecodeError as error:

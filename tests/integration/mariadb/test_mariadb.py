@@ -473,7 +473,7 @@ async def complaint(bench):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_unsafe_settings_are_reported_with_their_remedy(kind):
+async def test_unsafe_settings_are_reported_with_their_remedy(kind, caplog):
     server = new_server(kind, innodb_flush_log_at_trx_commit=2, log_bin="bin", sync_binlog=0, max_connections=90)
     try:
         await server.start()
@@ -508,12 +508,14 @@ async def test_unsafe_settings_are_reported_with_their_remedy(kind):
         await bench.prepare(gid)
         bench.settings = MariaDbSettings(tables_every_s=0.01)
         await bench.restart()
-        # Nothing is promised any more once the server may forget it; what was promised is kept.
+        # Once a crash could lose a vote, new branches are refused, but prepared ones can still commit.
+        caplog.set_level("INFO")
         await bench.sql("SET GLOBAL innodb_flush_log_at_trx_commit = 2")
         refused = await noticed(bench, "unfit_server")
         assert await bench.commit(gid) == acked(gid)
         await bench.sql("SET GLOBAL innodb_flush_log_at_trx_commit = 1")
         assert isinstance(await bench.prepare(again := bench.gid(), op="pay", account="bob", amount=1), Prepared)
+        assert caplog.text.count("passes its checks again") == 1
         assert await bench.abort(again) == acked(again)
         assert (await bench.rows())[refused, "b"] == "aborted"
         await bench.sql("SET GLOBAL sync_binlog = 0")

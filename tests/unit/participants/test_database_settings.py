@@ -18,7 +18,7 @@ from outlast.participants.sqlite import SqliteManager, SqliteSettings
         (PreparedSettings, {"lock_within_s": 4}, "lock_within_s (4) must be below statement_within_s (4.0)"),
         (PreparedSettings, {"statement_within_s": 9}, "work_within_s (5.0), and statement_within_s (9) must be below"),
         (SqliteSettings, {"work_within_s": float("nan")}, "work_within_s must be positive, not nan"),
-        (SqliteSettings, {"prepared_limit": 10}, "batch_limit (256) must not be above prepared_limit (10)"),
+        (SqliteSettings, {"prepared_limit": 10}, "batch_limit (256) must not exceed prepared_limit (10)"),
     ],
 )
 def test_an_invalid_limit_is_explained(kind, limits, message):

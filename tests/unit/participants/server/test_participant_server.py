@@ -297,7 +297,7 @@ async def test_a_port_that_is_taken_closes_the_manager():
         ({"answer_within_s": 0}, "answer_within_s must be positive"),
         ({"working_limit": 9000}, "leave room for commits"),
         ({"batch_items_limit": 9000}, "one batch must fit"),
-        ({"ask_backoff_s": 3.0}, "ask_backoff_s must not be above"),
+        ({"ask_backoff_s": 3.0}, "ask_backoff_s must not exceed"),
         ({"coordinators": ("node1:7401",)}, "must be an http URL"),
         ({"caller_token": "two words"}, "printable ASCII"),
     ],
@@ -593,6 +593,20 @@ async def test_errors_of_an_unavailable_manager_are_logged_once_and_then_counted
     *first, last = (record.getMessage() for record in caplog.records if record.levelno == logging.ERROR)
     assert set(first) == {"a batch of requests has an unknown outcome (batch size: 1): the disk is full"}
     assert last == f"{first[0]}; further failed batches since this was last logged: {batches - len(first) - 1}"
+
+
+async def test_the_recovery_of_an_unavailable_manager_is_logged_once(caplog):
+    caplog.set_level(logging.INFO)
+    manager = Gated()
+    async with serving(manager) as caller:
+        assert isinstance(await caller.send(prepare(1)), Prepared)
+        manager.failing = Unavailable("the server is read-only")
+        assert (await caller.post("/prepare", GOOD))[0] == 503
+        assert "succeeding again" not in caplog.text
+        manager.failing = None
+        for number in (2, 3):
+            assert isinstance(await caller.send(prepare(number)), Prepared)
+    assert caplog.text.count("succeeding again") == 1
 
 
 async def test_a_manager_that_loses_answers_is_detected(caplog):
