@@ -145,7 +145,7 @@ class PerBranchManager:
 
     async def undo(self, branch: BranchId, payload: Any, done: Any) -> None:  # noqa: ARG002
         """Compensates a step. `done` is the result of `do`, or None if the result is unknown."""
-        raise Refuse("not_undoable: this participant cannot undo steps")
+        raise Refuse("not_undoable: this participant cannot compensate steps")
 
     async def find_done(self, branch: BranchId, payload: Any) -> Any:
         """Looks up the work of an interrupted `do` or `prepare`, or returns None. A prepare's payload may be None."""

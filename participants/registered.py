@@ -240,7 +240,7 @@ class RegisteredFunction:
         """Returns this operation's compensation, confirm or cancel. Raises `Refuse` if it is not registered."""
         found = self.after.get(what)
         if found is None:
-            raise Refuse(f"{_LACKS[what]}{self.name} has no {what.value}")
+            raise Refuse(f"{_LACKS[what]}{self.name} has no {what.noun}")
         return found
 
     def require_shared_defaults(self, arguments: Collection[str]) -> None:

@@ -64,7 +64,8 @@ def chaos(arguments: argparse.Namespace) -> int:
         return complain(f"--faults {','.join(unknown)}: unknown; choose from {','.join(KINDS)}", USAGE)
     if arguments.minutes > MAX_MINUTES:
         return complain(
-            f"--minutes {arguments.minutes:g}: at most {MAX_MINUTES:g}; for more, run again with another --seed", USAGE
+            f"--minutes {arguments.minutes:g}: the limit is {MAX_MINUTES:g}; for more, run again with another --seed",
+            USAGE,
         )
     return interruptible(lambda: _chaos(arguments, kinds))
 

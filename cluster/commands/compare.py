@@ -96,7 +96,7 @@ def compare(arguments: argparse.Namespace) -> int:
     if protocols == [ALONE] and Fault.NONE.value not in words:
         return complain(f"{ALONE} has no protocol that a fault could interrupt: omit --fault", USAGE)
     if (arguments.seeds or 0) > MAX_SEEDS:
-        return complain(f"--seeds {arguments.seeds}: at most {MAX_SEEDS}", USAGE)
+        return complain(f"--seeds {arguments.seeds}: the limit is {MAX_SEEDS}", USAGE)
     if arguments.seeds is not None and (arguments.cascade or arguments.seed is not None):
         return complain("--seeds cannot be combined with --cascade or --seed, which show a single run", USAGE)
     if arguments.real and (arguments.cascade or arguments.seed is not None):
@@ -215,5 +215,5 @@ async def _converse(arguments: argparse.Namespace, job: Job) -> int:
         print(f"{at_s * 1000:10.1f} ms  {line}")
     print(f"\nsum of all accounts: {MONEY} before, {MONEY - run.missing} after")
     if run.split is not None:
-        print(f"The data is split: {run.split}.")
+        print(f"Atomicity is violated: {run.split}.")
     return OK

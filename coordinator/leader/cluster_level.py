@@ -57,7 +57,7 @@ class ClusterLevel:
         ]
         raise NotBeforeUpgrade(
             f"{what} need level {level}, and this cluster is at level {self._ledger.level}: "
-            + (", ".join(behind) or "the level is about to rise")
+            + (", ".join(behind) or "the cluster is about to raise its level")
             + "; nothing was done. Retry when every node runs the newer version, and none is held back by "
             "compatibility.highest_level"
         )

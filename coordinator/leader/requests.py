@@ -568,7 +568,7 @@ class Requests:
         parsed = self._ledger.own_gid(gid)
         if parsed is None or not self._sequences.was_given(parsed):
             raise NotFound(f"{gid} has not been assigned to any transaction")
-        entry = Decided(gid=gid, decision=Decision.ABORT, reason="never begun, but a participant asked for its outcome")
+        entry = Decided(gid=gid, decision=Decision.ABORT, reason="not started, but a participant asked for its outcome")
         applied = await self._group_commit.propose(entry, 200)
         if applied.txn is None or applied.txn.decision is None:
             raise NotKnownYet(f"{gid} could not be settled: {applied.verdict.value}")

@@ -95,7 +95,7 @@ def filled(
     if len(text) > most:
         raise Oversized(f"with earlier results filled in, the payload has {len(text)} bytes, but the limit is {most}")
     if nested_too_deeply(text):
-        raise Misread(f"with earlier results filled in, the payload is nested more than {MAX_NESTING} deep")
+        raise Misread(f"with earlier results filled in, the payload is nested more than {MAX_NESTING} levels deep")
     return text
 
 

@@ -104,7 +104,7 @@ class StepRunner:
         if not self._methods.has("do"):
             reason = "no_steps: this participant has no `do`"
         elif isinstance(message, Do) and message.kind == "step" and not self._methods.has("undo"):
-            reason = "not_undoable: this participant has no undo"
+            reason = "not_undoable: this participant has no `undo` method"
         else:
             return None
         return Refused(gid=message.gid, branch=message.branch, reason=reason)

@@ -103,7 +103,10 @@ class Call(NamedTuple):
             if inspect.iscoroutine(value):
                 value.close()
             if inspect.isawaitable(value):
-                raise Refuse(f"is_async: an async {kind} does nothing on SQLite; write it as a plain `def`")
+                raise Refuse(
+                    f"is_async: an async {kind} does nothing on SQLite; write it as a plain `def`, and do not return"
+                    " the result of an async call"
+                )
             _require_complete(call, value)
         except Exception as error:  # noqa: BLE001
             call.failed = True
@@ -328,10 +331,10 @@ def _report_outside_work(call: RunningCall, value: object) -> None:
     """These are only alarms, because the work may be optional, and the branch's own work is complete."""
     if call.unawaited is not None:
         where = "" if call.unawaited_site is None else f" (at {call.unawaited_site})"
-        what = (
-            f"called {call.unawaited}() without await, so that call did not run{where}. Await it, or "
-            "use a synchronous client in a plain function"
-        )
+        advice = "Await it, or use a synchronous client in a plain function"
+        if call.on_sqlite:
+            advice = "On SQLite, use a synchronous client instead"
+        what = f"called {call.unawaited}() without await, so that call did not run{where}. {advice}"
         call.alarm(what, is_loss=True, fails_rehearsal=False)
     if value is not None and is_unconfirmed_future(value):
         call.alarm(RETURNED_FUTURE, is_loss=True, fails_rehearsal=False)

@@ -144,7 +144,7 @@ def _holder(
             return _prepared(names[0], blocking)
         return _ownerless_holder(blocking, listing, names or prepared)
     if (work := at_work(blocking.connection)) is not None:
-        return branch_that_holds(work.branch, work.began_at, did="begun", state="still at work")
+        return branch_that_holds(work.branch, work.began_at, did="started", state="still running")
     for branch in prepared:
         if branch.owner == blocking.connection and listing.locked_by is None:
             return _prepared(branch, blocking)
@@ -162,7 +162,7 @@ def _ownerless_holder(blocking: Transaction, listing: LockListing, prepared: Seq
     # A restarted server reuses connection ids, so any branch's owner may appear to be alive.
     names = names or [each for each in prepared if each.at is None]
     if not names:
-        return Holder(who="a prepared transaction that is not this participant's", did="begun", since=blocking.since)
+        return Holder(who="a prepared transaction that is not this participant's", did="started", since=blocking.since)
     oldest = min(names, key=lambda each: each.seen_at)
     return branch_that_holds(oldest.key, None, state="prepared", sure=False)
 
@@ -170,7 +170,7 @@ def _ownerless_holder(blocking: Transaction, listing: LockListing, prepared: Seq
 def _prepared(branch: PreparedBranch, transaction: Transaction) -> Holder:
     if branch.at is not None:
         return branch_that_holds(branch.key, branch.at)
-    return branch_that_holds(branch.key, transaction.since, did="begun", state="prepared")
+    return branch_that_holds(branch.key, transaction.since, did="started", state="prepared")
 
 
 def _table(name: Any) -> str | None:

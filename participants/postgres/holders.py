@@ -123,7 +123,7 @@ def _holder(row: Any, at_work: Callable[[int], AtWork | None]) -> Holder:
     work = at_work(pid)
     key = branch_of(name) if work is None else work.branch
     if key is not None:
-        return branch_that_holds(key, since, did="begun", state="still at work")
+        return branch_that_holds(key, since, did="started", state="still running")
     whose = "of Outlast's" if name.partition(":")[0] == "outlast" else "that is not Outlast's"
     who = f"a connection {whose} (pid {pid}, user {row['usename']})"
     return Holder(who=who, did="whose transaction began", since=since)

@@ -34,7 +34,7 @@ class SplitBrainWatch:
             try:
                 await self._check()
             except Exception:  # noqa: BLE001  # one failure must not end the protection
-                _log.exception("the check for a second primary has failed, and will be repeated")
+                _log.exception("the check for a second primary has failed, and will be retried")
 
     async def _check(self) -> None:
         dialer = self._dialer

@@ -54,8 +54,8 @@ class SyncPostgres(SyncEnlisted):
             )
         if self._driver.info.parameter_status("application_name") != self._name:
             raise RuntimeError(
-                "the branch's transaction was ended within its block, or a statement in it failed: to go on after an "
-                "error, use a savepoint (`atomic` in Django)"
+                "the branch's transaction was ended within its block, or a statement in it failed: to continue after "
+                "an error, use a savepoint (`atomic` in Django)"
             )
         try:
             with self._cancellation.allowed():

@@ -106,7 +106,7 @@ def test_payloads_from_a_file(
     (tmp_path / "payloads").write_bytes("\r\n".join(PAYLOADS).encode())
     assert main(words) == 0
     assert capsys.readouterr().out.splitlines() == [
-        "(skipped): 1 payload refused (not_undoable: tell has no undo), on line 6",
+        "(skipped): 1 payload refused (not_undoable: tell has no compensation), on line 6",
         "call: 1 payload refused (undo_refused: it may call other services, so it was not run), on line 5",
         "charge: 1 payload compensated correctly, on line 3",
         "charge: 1 payload compensated correctly, but not tested with a concurrent transaction, on line 1",

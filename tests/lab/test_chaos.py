@@ -59,12 +59,12 @@ async def test_a_participant_that_acknowledges_and_does_nothing_is_caught(
     assert verdict.trouble is None
     assert {"atomicity", "acknowledged", "sums", "sagas"} <= set(verdict.complaints)
     assert any("ran its step 1 times and its compensation 0 times" in each for each in verdict.complaints["sagas"])
-    assert any("is at inventory, payments only" in each for each in verdict.complaints["atomicity"])
+    assert any("exists only at inventory, payments" in each for each in verdict.complaints["atomicity"])
     # All of it can be looked at.
     assert (report / "evidence" / "cluster" / "n1" / "log.txt").stat().st_size > 0
     assert (report / "evidence" / "shop" / "orders.db").exists()
     assert (report / "evidence" / "postgres.txt").stat().st_size > 0
-    assert "is at inventory, payments only" in (report / "report.html").read_text()
+    assert "exists only at inventory, payments" in (report / "report.html").read_text()
     assert json.loads((report / "verdict.json").read_text())["ok"] is False
 
 

@@ -210,7 +210,7 @@ BAD = {
         ],
     },
     "ended": {
-        "a saga is done in part": changed("audit", {"unfinished": 1}),
+        "a saga is partly done": changed("audit", {"unfinished": 1}),
         "goods are reserved for ever": changed("audit", {"held": 1}),
         "nobody looked": without("audit"),
     },

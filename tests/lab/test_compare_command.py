@@ -80,7 +80,7 @@ async def test_each_protocol_blocks_or_splits_as_theory_predicts():
     assert rows["single"].cells[Fault.PARTICIPANT].blocked_banks == ()
     assert rows["saga"].cells[Fault.PARTICIPANT].half_s > 5
     said = verdict(list(rows.values()))
-    assert said[0].startswith("3PC split the data, because of a network partition or a slow link; the others never")
+    assert said[0].startswith("3PC violated atomicity, because of a network partition or a slow link; the others never")
     assert "rows stay locked for 10" in said[1]
 
 
@@ -111,7 +111,7 @@ def test_the_summary_fits_a_terminal():
 
 def test_a_verdict_follows_from_the_figures():
     calm, _ = run("single", Fault.NONE, 1)
-    assert verdict(summarize(["single"], Results([], [calm]))) == ["No protocol split the data in 1 run."]
+    assert verdict(summarize(["single"], Results([], [calm]))) == ["No protocol violated atomicity in 1 run."]
 
 
 def test_transactions_that_never_end_are_told():
@@ -125,7 +125,7 @@ def test_times_of_real_processes_do_not_judge_protocols():
         Outcome(protocol=protocol, fault="none", seed=1, latencies_s=[0.01, 0.02]) for protocol in ("single", "outlast")
     ]
     rows = summarize(["single", "outlast"], Results([], calm))
-    assert verdict(rows) == ["No protocol split the data in 2 runs."]
+    assert verdict(rows) == ["No protocol violated atomicity in 2 runs."]
     assert "do not show what a protocol costs" in " ".join(text(rows, real=True).split())
     needed = {"messages": 8, "forced": 4, "latency_s": 0.01, "busy_messages": 7.1, "busy_forced": 3.25}
     costs = [Cost(protocol=one.protocol, **needed) for one in calm]
@@ -157,7 +157,7 @@ def test_money_that_is_lost_is_noticed(monkeypatch):
     assert bad.missing > 0
     rows = summarize(["single"], Results([], [bad]))
     assert "the books do not add up" in text(rows)
-    assert verdict(rows)[0].startswith("2PC, one coordinator split the data")
+    assert verdict(rows)[0].startswith("2PC, one coordinator violated atomicity")
 
 
 def test_the_same_seed_gives_the_same_run():
@@ -219,7 +219,7 @@ def test_the_command_shows_a_run_as_a_conversation(capsys):
     assert "the network partitions" in told
     assert "a times out, aborts, tells the client: aborted, and sends abort to " in told
     assert f"sum of all accounts: {MONEY} before, " in told
-    assert "The data is split" in told
+    assert "Atomicity is violated" in told
     assert main(["compare", "--protocol", "outlast", "--fault", "coordinator", "--seed", "1", "--json"]) == 0
     told = json.loads(capsys.readouterr().out)
     assert Outcome(**told["outcome"]).split is None

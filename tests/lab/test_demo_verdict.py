@@ -208,9 +208,9 @@ def test_cpu_starvation_is_detected() -> None:
 )
 def test_a_saga_that_was_under_way_and_is_left_in_part(moment: Moment, name: str) -> None:
     evidence = replace(evidence_of(replace(CRASH, moment=moment)), protocol="saga", outages=())
-    part = f"{GIDS[2]} is at inventory, orders only"
-    assert wrong_in(evidence, atomicity=[part, "local-7-7 is at orders only"])[name] == part
-    assert name not in wrong_in(evidence, atomicity=["local-7-7 is at orders only"])
+    part = f"{GIDS[2]} exists only at inventory, orders"
+    assert wrong_in(evidence, atomicity=[part, "local-7-7 exists only at orders"])[name] == part
+    assert name not in wrong_in(evidence, atomicity=["local-7-7 exists only at orders"])
 
 
 def course(**branches: tuple[float | None, str | None, float | None]) -> dict[str, BranchTimes]:

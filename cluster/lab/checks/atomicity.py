@@ -20,9 +20,9 @@ def atomicity(history: History) -> list[str]:
         somewhere |= set(where)
         for gid, found in where.items():
             if len(found) != len(marks):
-                complaints.append(f"{gid} is at {', '.join(sorted(found))} only")
+                complaints.append(f"{gid} exists only at {', '.join(sorted(found))}")
             if told.get(gid) == "aborted":
-                complaints.append(f"{gid} was reported as aborted, but is at {', '.join(sorted(found))}")
+                complaints.append(f"{gid} was reported as aborted, but exists at {', '.join(sorted(found))}")
     complaints += [
         f"{gid} was reported as committed, but is in no database"
         for gid, outcome in told.items()

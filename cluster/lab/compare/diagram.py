@@ -58,7 +58,7 @@ def beginning(run: Watched) -> str:
 
 def ending(run: Watched) -> str:
     """Describes the outcome in a sentence."""
-    return "In the end all banks agree." if run.split is None else f"The data is split: {run.split}."
+    return "In the end all banks agree." if run.split is None else f"Atomicity is violated: {run.split}."
 
 
 def _places(steps: Sequence[DiagramRow]) -> dict[str, float]:

@@ -365,12 +365,12 @@ def _who_splits(rows: Sequence[Row]) -> str:
     split = [row for row in rows if any(cell.splits for cell in row.cells.values())]
     whole = sum(cell.runs for row in rows if row not in split for cell in row.cells.values())
     if not split:
-        return f"No protocol split the data in {_runs(whole)}."
+        return f"No protocol violated atomicity in {_runs(whole)}."
     causes = [
         FAULTS[fault].cause for fault in Fault if any(fault in row.cells and row.cells[fault].splits for row in split)
     ]
     others = f"; the others never did in {_runs(whole)}" if whole else ""
-    return f"{_listed(row.title for row in split)} split the data, because of {' or '.join(causes)}{others}."
+    return f"{_listed(row.title for row in split)} violated atomicity, because of {' or '.join(causes)}{others}."
 
 
 def _runs(count: int) -> str:

@@ -93,13 +93,13 @@ PREPARED: Final = Moment(
     needs_decision=True,
 )
 RUNNING: Final = Moment(
-    state="done in part",
+    state="partly done",
     undelivered="their next steps not yet delivered",
     holds=_is_next_step,
     caught=_held,
 )
 UNHEARD: Final = Moment(
-    state="done in part",
+    state="partly done",
     undelivered="their next events not yet delivered",
     holds=lambda _, message: is_event(message),
     caught=_held,

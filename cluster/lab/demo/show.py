@@ -304,7 +304,7 @@ class _Part:
             put_off=self._client.retries.put_off,
             under_way=under_way,
             longest_s=longest_s,
-            half="done in part" if self._protocol in ("saga", "events") else "prepared",
+            half="partly done" if self._protocol in ("saga", "events") else "prepared",
         )
 
 

@@ -199,18 +199,20 @@ class ParticipantRequests:
         if type(answer) is Done:
             return self._kept(answer, result)
         if len(result) > self.limits.max_answer_bytes:
-            return f"a result of {len(result)} bytes; at most {self.limits.max_answer_bytes} (max_answer_bytes)"
+            return (
+                f"a result of {len(result)} bytes, but the limit is {self.limits.max_answer_bytes} (max_answer_bytes)"
+            )
         if nested_too_deeply(result):
-            return f"a result that is nested more than {MAX_NESTING} deep"
+            return f"a result that is nested more than {MAX_NESTING} levels deep"
         return answer
 
     def _kept(self, done: Done, result: bytes) -> Done:
         """Replace a result that cannot be stored with a fault. The step is done, so a retry would not help."""
         most = self.limits.max_step_result_bytes
         if len(result) > most:
-            fault = f"result_too_large: {len(result)} bytes; at most {most} (max_step_result_bytes)"
+            fault = f"result_too_large: {len(result)} bytes, but the limit is {most} (max_step_result_bytes)"
         elif nested_too_deeply(result):
-            fault = f"result_too_large: it is nested more than {MAX_NESTING} deep"
+            fault = f"result_too_large: it is nested more than {MAX_NESTING} levels deep"
         else:
             return done
         return replace(done, result=None, fault=fault)

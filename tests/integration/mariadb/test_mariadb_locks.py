@@ -39,7 +39,7 @@ async def refused(bench, account="ann", *, can_observe=True):
 async def test_the_oldest_ownerless_branch_is_named_as_the_likely_holder(bench):
     first, second = bench.gid(), bench.gid()
     await bench.enlist(first, "b", "bob", 1)
-    held = f"locked: account: held by transaction {first} (branch b), prepared, begun N s ago"
+    held = f"locked: account: held by transaction {first} (branch b), prepared, started N s ago"
     assert await refused(bench, "bob") == held
     await bench.manager.in_doubt()
     await bench.enlist(second, "b", "cy", 1)
@@ -57,7 +57,7 @@ async def test_a_running_branch_is_named_as_the_holder(bench):
         return await bench.sql("SELECT id FROM information_schema.processlist WHERE info LIKE 'SELECT SLEEP%'")
 
     ((sleeper,),) = await eventually(sleeps, "it has changed its row")
-    named = f"locked: account: held by transaction {gid} (branch b), still at work, begun N s ago"
+    named = f"locked: account: held by transaction {gid} (branch b), still running, started N s ago"
     assert await refused(bench) == named
     await bench.sql(f"KILL QUERY {sleeper}")
     await begun

@@ -162,7 +162,7 @@ async def test_a_refusal_names_a_holder_that_is_still_running(bench):
     await bench.until_active("pg_sleep")
     text = await refused(bench, UPDATE)
     assert re.fullmatch(
-        r"locked: account: held by transaction shop-1-\d+ \(branch b\), still at work, begun N s ago", text
+        r"locked: account: held by transaction shop-1-\d+ \(branch b\), still running, started N s ago", text
     )
     await bench.other.execute(
         "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE query LIKE '%pg_sleep%' AND pid <> pg_backend_pid()"

@@ -435,7 +435,7 @@ async def test_the_level_rises_once_the_last_node_is_there(monkeypatch):
             driver.level.require(2, "such things")
         driver.level.require(1, "what has always been there")
         replicas.understand["n2"] = replicas.understand["n3"] = NEWEST
-        with pytest.raises(NotBeforeUpgrade, match="about to rise"):
+        with pytest.raises(NotBeforeUpgrade, match="about to raise its level"):
             driver.level.require(2, "such things")
         await eventually(lambda: ledger.level == NEWEST)
         driver.level.require(2, "such things")

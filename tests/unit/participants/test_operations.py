@@ -164,7 +164,7 @@ def test_an_undo_is_given_what_was_done_and_the_same_arguments() -> None:
 
 def test_a_step_without_an_undo_is_refused() -> None:
     assert undoable().run(None, b'{"op":"look"}') is None
-    with pytest.raises(Refuse, match=r"^not_undoable: look has no undo"):
+    with pytest.raises(Refuse, match=r"^not_undoable: look has no compensation"):
         undoable().run_step(None, b'{"op":"look"}', undoable=True)
     with pytest.raises(Refuse, match=r"^not_undoable"):
         undoable().run_after(After.UNDO, None, b'{"op":"look"}', None)
@@ -261,7 +261,7 @@ def test_a_reservation_cannot_be_a_saga_step() -> None:
     for is_undoable in (True, False):
         with pytest.raises(Refuse, match=r"^only_reserves: "):
             reserving().run_step(None, HOLD, undoable=is_undoable)
-    with pytest.raises(Refuse, match=r"^not_undoable: hold has no undo"):
+    with pytest.raises(Refuse, match=r"^not_undoable: hold has no compensation"):
         reserving().run_after(After.UNDO, None, HOLD, None)
     with pytest.raises(Refuse, match=r"^not_confirmable: charge has no confirm"):
         reserving().run_after(After.CONFIRM, None, b'{"op":"charge","account":"ann","amount":1}', None)

@@ -93,5 +93,5 @@ def test_the_filled_payload_is_bounded():
 def test_the_filled_payload_is_nested_no_deeper_than_others():
     deep = b"[" * 60 + b"]" * 60
     payload = b"[" * 60 + b'{"$result":"deep"}' + b"]" * 60
-    with pytest.raises(Misread, match=f"more than {MAX_NESTING} deep"):
+    with pytest.raises(Misread, match=f"more than {MAX_NESTING} levels deep"):
         filled(payload, {"deep": deep}.__getitem__, 1000)

@@ -63,3 +63,17 @@ async def test_the_refusal_of_a_generator_expression_does_not_mention_yield(benc
 async def test_the_advice_for_an_async_helper_does_not_suggest_await(bench):
     reason = await run_as(bench, "operation", calls_an_async_helper)
     assert reason.endswith("so it did not run: on SQLite, write helpers as plain `def`s")
+
+
+async def test_the_advice_for_other_async_calls_does_not_suggest_await(bench, caplog, monkeypatch):
+    monkeypatch.setattr(running, "_alarmed_s", {})
+
+    async def notify(): ...
+
+    def work(branch):
+        branch.execute(PAY)
+        notify()
+
+    with pytest.warns(RuntimeWarning, match="never awaited"):
+        assert await run_as(bench, "operation", work) is None
+    assert "On SQLite, use a synchronous client instead" in caplog.text

@@ -28,7 +28,7 @@ STOCK, PAY = BranchId("shop-3-17", "inventory"), BranchId("shop-3-18", "payments
             branch_that_holds(STOCK, -6200.0, sure=False),
             "locked: may be held by transaction shop-3-17 (branch inventory), prepared 2.0 h ago",
         ),
-        ("t", Holder(who="somebody", did="begun", since=400.0), "locked: t: held by somebody, begun 10 min ago"),
+        ("t", Holder(who="somebody", did="started", since=400.0), "locked: t: held by somebody, started 10 min ago"),
         (
             "t",
             Holder(who="a clock that is ahead", since=1001.0),

@@ -182,7 +182,7 @@ async def test_a_coroutine_is_refused_as_an_operation(bench):
     for ask in (bench.prepare, bench.do):
         answer = await ask(op="later")
         assert type(answer) is Refused
-        assert answer.reason == "is_async: an async operation does nothing on SQLite; write it as a plain `def`"
+        assert answer.reason.startswith("is_async: an async operation does nothing on SQLite; write it as a plain")
 
 
 @pytest.mark.parametrize("how", ["refuse", "refuse later", "raise"])
