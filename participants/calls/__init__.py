@@ -17,6 +17,7 @@
     dropped              reports coroutines that are dropped without being awaited
     missing_await        fails a call, or warns, because of such a coroutine
     unwinding            tells whether an exception has caused a coroutine to be dropped
+    uncollected          finds a missing `await` that a handled exception hides
     new_tasks            follows the coroutines that tasks take as arguments or return
     patching             wraps methods of other libraries
     references           finds the coroutines and tasks that hold a branch

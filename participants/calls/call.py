@@ -12,6 +12,7 @@
     leaves a task that may or may not use the branch              waits briefly; a later use raises an alarm
     never awaits a statement, or a coroutine holding the branch   not_awaited
     does the same in a thread to which it has handed the branch   not_awaited
+    keeps such a coroutine alive through a handled exception      may raise an alarm (see `uncollected`)
     never awaits any other coroutine                              raises an alarm, or logs a warning
     drops an async generator that holds a block                   waits until the event loop has closed it
     never enters or never leaves a block                          not_entered
@@ -60,6 +61,7 @@ from .running import OutsideWrites, RunningCall, calls_by_branch, current_call
 from .started import Started, check_completion
 from .threaded import NEEDS_THE_LOOP, ThreadedCall, awaited_after_thread, no_thread
 from .tracking import not_entered, with_of
+from .uncollected import watch_leftovers
 from .unraised_refusals import NOT_RAISED, UnraisedRefusals
 
 _log = logging.getLogger(__name__)
@@ -181,6 +183,7 @@ class Call(NamedTuple):
             call.tasks.discard(call.task)
             # Searching all tasks is slow, and needless unless something new refers to the branch.
             if call.tasks or call.unstarted or call.lent or sys.getrefcount(call.branch) != references:
+                call.may_have_garbage = True
                 await wait_for_tasks(call, value, deadline_s)
             _require_complete(call, value)
         except BaseException as error:
@@ -374,4 +377,6 @@ def _returned(planned: Call, call: RunningCall, value: object) -> Any:
     _report_outside_work(call, value)
     _report_unsaved_changes(call)
     report_early_failures(call)
+    if call.may_have_garbage:
+        watch_leftovers(call)
     return value

@@ -69,6 +69,7 @@ class RunningCall:
         "is_async",
         "latest_request",
         "lent",
+        "may_have_garbage",
         "mistake",
         "name",
         "on_sqlite",
@@ -113,6 +114,8 @@ class RunningCall:
         """Statements that were created and have not begun to run."""
         self.dropped: Drop | None = None
         """The first coroutine that held the branch and was dropped, perhaps only because of an exception."""
+        self.may_have_garbage = False
+        """Something still referred to the async branch when the function returned."""
         self.unawaited: str | None = None
         """The name of the first async call that certainly lacked an `await`, but did not involve the branch."""
         self.unawaited_site: CallSite | None = None

@@ -1,35 +1,50 @@
 """Tells whether an exception has caused a coroutine to be dropped.
 
 In `for step in [check(branch), save(branch)]: await step`, an exception from `check` drops `save`, although no `await`
-is missing. Python hides the exception while it reports the coroutine, so the line is recorded, and is later compared
-with the exception's traceback.
+is missing. Python hides the exception while it reports the coroutine, so the running instruction is recorded, and is
+later compared with the exception's traceback. The line would not be enough: in `require(count(branch) == 1)`, the
+comparison drops the coroutine, and the exception is a result of that mistake.
 """
 
+import asyncio
 import dis
 from collections.abc import Iterator
-from traceback import walk_tb
 from types import FrameType
 from typing import Final
 
-_RERAISE: Final = dis.opmap["RERAISE"]
+from .dropped import is_off_loop
+
+_RAISING: Final = frozenset({"RAISE_VARARGS", "RERAISE", "CLEANUP_THROW"})
+"""Instructions that always raise. If they pass on an earlier exception, its traceback does not name them."""
 
 
 class Drop:
-    """The line at which `frame` is dropping a coroutine. name: the coroutine's function, for messages."""
+    """The instruction at which `frame` is dropping a coroutine. name: the coroutine's function, for messages."""
 
-    __slots__ = ("_code", "_line", "_reraises", "name")
+    __slots__ = ("_code", "_is_unwinding", "_offset", "name")
 
     def __init__(self, name: str, frame: FrameType) -> None:
-        self.name, self._code, self._line = name, frame.f_code, frame.f_lineno
-        # After a `finally` or an `except` that did not match, the frame is at a line that no traceback names.
-        self._reraises = frame.f_code.co_code[frame.f_lasti] == _RERAISE
+        self.name, self._code, self._offset = name, frame.f_code, frame.f_lasti
+        self._is_unwinding = dis.opname[frame.f_code.co_code[frame.f_lasti]] in _RAISING or _is_cancelled()
 
     def is_caused_by(self, error: BaseException) -> bool:
-        """Whether the coroutine was dropped because `error`, or an exception behind it, was leaving the frame."""
-        if isinstance(error, TypeError | AttributeError):  # the function probably took the coroutine for its result
-            return False
-        lines = (step for each in with_causes(error) for step in walk_tb(each.__traceback__))
-        return any(frame.f_code is self._code and (self._reraises or line == self._line) for frame, line in lines)
+        """Whether an exception has dropped the coroutine. error: the exception that has ended the call."""
+        return self._is_unwinding or any(map(self._was_raised_here, with_causes(error)))
+
+    def _was_raised_here(self, error: BaseException) -> bool:
+        step = error.__traceback__
+        while step is not None:
+            if step.tb_frame.f_code is self._code and step.tb_lasti == self._offset:
+                # In `count(branch) + 1`, the instruction itself fails, because it takes the coroutine for its result.
+                return step.tb_next is not None or not isinstance(error, TypeError | AttributeError)
+            step = step.tb_next
+        return False
+
+
+def _is_cancelled() -> bool:
+    """Whether the running task is being cancelled. A task group does not pass that exception on to the call."""
+    task = None if is_off_loop() else asyncio.current_task()
+    return task is not None and task.cancelling() > 0
 
 
 def with_causes(error: BaseException) -> Iterator[BaseException]:

@@ -353,7 +353,7 @@ class Intake:
                 outcome.tell(answer)
             if self._said_unavailable and any(type(answer) is not Pending for answer in answers):
                 self._said_unavailable = False
-                _log.info("requests are succeeding again, after a batch had an unknown outcome")
+                _log.info("the database or service is available, and requests are succeeding again")
         except Unavailable as error:
             self._say_unavailable(len(batch), error)
             for outcome in batch:

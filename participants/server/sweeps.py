@@ -57,7 +57,7 @@ class Sweeps:
         except Exception as error:  # noqa: BLE001  # even a bug in the manager may be transient
             self._unheard = True
             defect = None if isinstance(error, Unavailable) else error
-            _log.warning("the prepared branches cannot be listed yet: %s", error, exc_info=defect)
+            _log.warning("the prepared branches cannot be listed at the moment: %s", error, exc_info=defect)
         finally:
             self._listing = None
 

@@ -5,6 +5,7 @@ import gc
 import inspect
 import threading
 import weakref
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
@@ -16,7 +17,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from outlast import Operations, Refuse, testing
-from outlast.participants.calls import joining, missing_await, running
+from outlast.participants.calls import joining, missing_await, running, uncollected
 from outlast.participants.postgres import SyncPostgresBranch
 from tests.support.mariadb_bench import bench as mariadb_bench
 from tests.support.postgres_bench import bench as postgres_bench
@@ -242,6 +243,32 @@ async def runs_steps_with_cleanup(branch, error):
             await asyncio.sleep(0)
 
 
+async def passes_on_the_error_of_a_step(branch, error):
+    for step in [fail_with(branch, error), pay_later(branch)]:
+        try:
+            await step
+        except Exception:
+            await asyncio.sleep(0)
+            raise
+
+
+async def runs_steps_beside_a_failing_task(branch, error):
+    started = asyncio.Event()
+
+    async def wait_forever():
+        started.set()
+        await asyncio.Event().wait()
+
+    async def run_steps():
+        for step in [wait_forever(), pay_later(branch)]:
+            await step
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(run_steps())
+        await started.wait()
+        group.create_task(fail_with(branch, error))
+
+
 async def validates_between_steps(branch, error):
     for step in [pay_later(branch), pay_later(branch)]:
         await step
@@ -266,6 +293,8 @@ async def fails_in_a_later_argument(branch, error):
         runs_steps,
         runs_steps_in_savepoints,
         runs_steps_with_cleanup,
+        passes_on_the_error_of_a_step,
+        runs_steps_beside_a_failing_task,
         validates_between_steps,
         translates_the_error_of_a_step,
         fails_in_a_later_argument,
@@ -276,7 +305,7 @@ async def test_an_exception_that_skips_later_steps_keeps_its_reason(postgres_ben
         await postgres_bench.restart(registered("operation", work))
         return await postgres_bench.prepare(postgres_bench.gid(), op="work")
 
-    for make_error in (lambda: Refuse("busy", retryable=True), lambda: ValueError("no such account")):
+    for make_error in (lambda: Refuse("busy", retryable=True), lambda: TypeError("the row is None")):
         expected = await answer_to(lambda branch, make_error=make_error: fail_with(branch, make_error()))
         answer = await answer_to(lambda branch, make_error=make_error: function(branch, make_error()))
         assert (answer.reason, answer.retryable) == (expected.reason, expected.retryable)
@@ -309,6 +338,15 @@ async def calculates_with_a_coroutine(branch):
     return pay_later(branch) + 1
 
 
+async def calculates_with_a_coroutine_in_a_task(branch):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(calculates_with_a_coroutine(branch))
+
+
+async def compares_and_refuses_in_one_line(branch):
+    fail_at_once(Refuse(f"paid: {pay_later(branch) != 0}"))
+
+
 @pytest.mark.parametrize(
     "function",
     [
@@ -317,12 +355,70 @@ async def calculates_with_a_coroutine(branch):
         refuses_because_of_unawaited_checks,
         refuses_after_a_comparison,
         calculates_with_a_coroutine,
+        calculates_with_a_coroutine_in_a_task,
+        compares_and_refuses_in_one_line,
     ],
 )
 async def test_a_dropped_helper_that_no_exception_explains_is_refused(postgres_bench, function):
     for role in ROLES:
         assert str(await run_as(postgres_bench, role, function)).startswith("not_awaited"), role
         assert await postgres_bench.balance("ann") == 100
+
+
+async def keeps_an_exception(branch, *, awaits):
+    payment = pay_later(branch)
+    if awaits:
+        await payment
+    try:
+        fail_at_once(KeyError("ann"))
+    except KeyError as error:
+        _last_error = error
+
+
+async def handles_a_task_group(branch, *, awaits):
+    async def fail():
+        raise KeyError("ann")
+
+    payment = pay_later(branch)
+    if awaits:
+        await payment
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail())
+    except* KeyError as errors:
+        _last_errors = errors
+
+
+@pytest.fixture
+def unchecked_functions(monkeypatch):
+    """Makes every function new to `uncollected`, and keeps automatic collections from finding the mistake first."""
+    monkeypatch.setattr(running, "_alarmed_s", {})
+    monkeypatch.setattr(uncollected, "_collections", Counter())
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("unchecked_functions")
+@pytest.mark.parametrize("function", [keeps_an_exception, handles_a_task_group])
+@pytest.mark.parametrize("awaits", [True, False])
+async def test_a_missing_await_behind_a_handled_exception_raises_an_alarm(postgres_bench, caplog, function, awaits):
+    assert await run_as(postgres_bench, "operation", partial(function, awaits=awaits)) is None
+    alarms = [each for each in caplog.messages if "ALARM" in each]
+    assert ["never awaited its call of pay_later()" in each for each in alarms] == ([] if awaits else [True])
+
+
+@pytest.mark.usefixtures("unchecked_functions")
+async def test_only_a_sample_of_the_calls_causes_a_collection(postgres_bench, monkeypatch):
+    monkeypatch.setattr(uncollected, "_FIRST_CALLS", 2)
+    monkeypatch.setattr(uncollected, "_PAUSE_S", 3600.0)
+    collections = []
+    monkeypatch.setattr(uncollected, "gc", SimpleNamespace(collect=collections.append))
+    assert await run_as(postgres_bench, "operation", pay_later) is None
+    assert collections == []
+    for _ in range(4):
+        assert await run_as(postgres_bench, "operation", partial(keeps_an_exception, awaits=True)) is None
+    assert collections == [1, 1]
 
 
 async def refuses_without_awaiting_its_query(branch):

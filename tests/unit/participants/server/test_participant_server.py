@@ -1050,7 +1050,7 @@ async def test_the_scan_after_a_failed_batch_is_retried_until_it_succeeds(caplog
             manager.failing = None
             await NullManager.handle(manager, [Envelope(prepare(1), STAMP)])
             await caller.send(abort(2))
-            await until(lambda: "cannot be listed yet" in caplog.text)
+            await until(lambda: "cannot be listed at the moment" in caplog.text)
             await caller.send(abort(3))
             await until(lambda: manager.handled("abort", 1) == 1)
 
