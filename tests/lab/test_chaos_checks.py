@@ -446,7 +446,7 @@ def test_a_disk_is_filled_to_the_last_byte(tmp_path):
     [
         (["--faults", "kill,flood"], "--faults flood: unknown; choose from kill,lose,pause,cut,slow,disk,clock"),
         (["--faults", ","], "--faults: specify one or more of kill,"),
-        (["--minutes", "31"], "at most 30"),
+        (["--minutes", "31"], "the limit is 30"),
     ],
 )
 def test_wrong_usage_is_explained(capsys, words, says):

@@ -233,7 +233,7 @@ def test_the_command_shows_a_run_as_a_conversation(capsys):
         (["--protocol", ","], "choose from single"),
         (["--fault", "flood"], "choose from none"),
         (["--seed", "1"], "name one --protocol and one --fault"),
-        (["--seeds", "100000"], "at most"),
+        (["--seeds", "100000"], "the limit is"),
         (["--seeds", "2", "--cascade"], "which show a single run"),
         (["--seeds", "2", "--seed", "1", "--protocol", "3pc", "--fault", "slow"], "which show a single run"),
         (["--cascade", "--fault", "slow"], "injects its own fault"),
