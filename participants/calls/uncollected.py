@@ -56,9 +56,9 @@ def _notice(coroutine: Coroutine[Any, Any, Any]) -> bool:
     for call in _watched.copy():
         if holds_apart_from(coroutine, (call.branch, *call.lent), call.pooled):
             what = (
-                f"never awaited its call of {getattr(coroutine, '__qualname__', coroutine)}(), so that work is missing."
-                " Other transactions may be affected too, so check the data. Add the missing await, or close() the call"
-                " if it is not needed"
+                f"never awaited its call of {getattr(coroutine, '__qualname__', coroutine)}(), so that call did not"
+                " run. If its work is needed, add the missing await, and check the data of other transactions too. If a"
+                " timeout or an exception has skipped the call on purpose, call the coroutine's close() method"
             )
             call.alarm(what, fails_rehearsal=False)
             return True
