@@ -14,7 +14,8 @@ on_sqlite      the stand-in for `sqlite3`
 sqlite_locks   makes `select_for_update` lock rows on SQLite, and reports locked rows to views
 async_bridge   carries the statements of an async function from Django's thread to the event loop
 atomic_blocks  notices when an `atomic` block rolls back the work of another task
-atomic_decorator  keeps `@transaction.atomic` from rolling back a whole function unnoticed
+atomic_decorator  looks through the decorators of a function, and removes a redundant `@transaction.atomic`
+silent_rollbacks  notices when an `atomic` block rolls back although no exception leaves it
 default_atomic  notices an `atomic` block that rolls back nothing, because it lacks `using`
 left_work      waits for the tasks that a function leaves, and notices a missing `await`
 query_caches   defers the work of django-cachalot and django-cacheops until the commit

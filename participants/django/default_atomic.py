@@ -35,7 +35,7 @@ class DefaultAtomicWatch:
         """Runs one statement."""
         result = execute(sql, parameters, many, context)
         default = connections[DEFAULT_DB_ALIAS]
-        if default.in_atomic_block and is_write(sql) and not _changed_nothing(context["cursor"]):
+        if default.in_atomic_block and has_written(sql, context["cursor"]):
             write = _EnclosedWrite()
             self._pending.append(write)
             type(default).on_commit(default, write.block_committed)  # the instance's method would wait for the branch
@@ -56,6 +56,7 @@ class DefaultAtomicWatch:
             )
 
 
-def _changed_nothing(cursor: Any) -> bool:
+def has_written(sql: Any, cursor: Any) -> bool:
+    """Whether the statement that has just run on `cursor` may have changed rows."""
     # With RETURNING, the count may not be known until the rows have been fetched.
-    return cursor.rowcount == 0 and not cursor.description
+    return is_write(sql) and (cursor.rowcount != 0 or bool(cursor.description))

@@ -9,6 +9,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
+from types import CodeType
 from typing import Any, Final, NamedTuple
 
 from django.core.exceptions import ImproperlyConfigured
@@ -19,12 +20,12 @@ from ..calls.outcomes import Refuse
 from ..calls.sync_branch import SyncBranch
 from .async_bridge import Bridge
 from .atomic_blocks import note_commit_hook, watch_atomic_blocks
-from .atomic_decorator import StrictAtomic
 from .connection_setup import ConnectionSetup
 from .contexts import in_current_context
 from .default_atomic import DefaultAtomicWatch
 from .driver import Driver
 from .query_caches import CacheScope, full_invalidations, is_cache_hook
+from .silent_rollbacks import SilentRollbackWatch
 from .tenants import UsedTenants, as_tenants, current_tenants, select_tenants, tenant_of
 
 _log = logging.getLogger(__name__)
@@ -52,13 +53,13 @@ class Loan:
 
     branch: what the function receives.
     async_branch, bridge: the branch of a database server, and the way to reach it. None on SQLite.
-    strict: the `atomic` decorators of the function.
+    body: the code of the function without its decorators, or None if it has none.
     """
 
     def __init__(
-        self, alias: str, branch: object, async_branch: object, bridge: Bridge | None, strict: frozenset[StrictAtomic]
+        self, alias: str, branch: object, async_branch: object, bridge: Bridge | None, body: CodeType | None
     ) -> None:
-        self._alias, self._branch, self._strict = alias, branch, strict
+        self._alias, self._branch, self._body = alias, branch, body
         own = connections.settings[alias]
         self._settings = {**own, "OPTIONS": {name: value for name, value in own["OPTIONS"].items() if name != "pool"}}
         self._async_branch, self._bridge = async_branch, bridge
@@ -66,6 +67,7 @@ class Loan:
         self._own: Any = None
         self._caches: CacheScope | None = None
         self._default_atomic: DefaultAtomicWatch | None = None
+        self._rollbacks: SilentRollbackWatch | None = None
         self._tenants = UsedTenants()
         self._previous_tenants: dict[str, Any] = {}
 
@@ -78,12 +80,12 @@ class Loan:
         wrapper = type(own)(self._settings, self._alias)
         self._driver = driver = _driver_for(wrapper, self._async_branch or self._branch, self._bridge)
         wrapper.connection, wrapper.outlast_branch = driver, self._branch
-        wrapper.outlast_strict_blocks = self._strict
         wrapper.in_atomic_block = True
         wrapper.atomic_blocks.append(transaction.atomic(self._alias))  # so that a durable block is refused
         wrapper.force_debug_cursor = own.force_debug_cursor
         wrapper.on_commit = self._on_commit
         watch_atomic_blocks(wrapper)
+        self._rollbacks = SilentRollbackWatch(wrapper, driver.pending, self._body)  # last, so that Django is its caller
         self._own, connections[self._alias] = own, wrapper
         if self._alias != DEFAULT_DB_ALIAS:
             connections[DEFAULT_DB_ALIAS].on_commit = self._on_default_commit
@@ -103,20 +105,23 @@ class Loan:
         """Called when the function has returned. Raises an exception if its work must not be committed."""
         assert self._driver is not None, "begin comes first"
         assert self._caches is not None, "begin comes first"
+        assert self._rollbacks is not None, "begin comes first"
         wrapper, pending = self._driver.wrapper, self._driver.pending
         if wrapper.closed_in_transaction:
             raise Refuse(_CLOSED)
-        if wrapper.needs_rollback:
+        if wrapper.needs_rollback or self._rollbacks.has_discarded_function:
             # Django would roll back silently, and the coordinator would believe that the work is done.
-            cause = wrapper.rollback_exc and self.native(wrapper.rollback_exc)
+            error = wrapper.rollback_exc if wrapper.needs_rollback else self._rollbacks.error
+            cause = error and self.native(error)
             if isinstance(cause, self._driver.native_error):
                 raise cause
             raise Refuse(
                 "failed_transaction: the function returned, but Django's transaction is marked for rollback; raise"
                 " Refuse instead of calling set_rollback(), and catch errors outside an atomic() block of their own"
-            ) from wrapper.rollback_exc
+            ) from error
         if wrapper.savepoint_ids:
             raise Refuse("not_entered: the function entered an atomic() block and did not leave it")
+        self._rollbacks.finish()
         if self._default_atomic is not None:
             self._default_atomic.finish()
         self._caches.close()

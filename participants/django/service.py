@@ -14,6 +14,7 @@ import inspect
 from collections.abc import Callable
 from contextvars import copy_context
 from functools import wraps
+from types import CodeType
 from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, async_to_sync, iscoroutinefunction, sync_to_async
@@ -27,7 +28,7 @@ from ..events.event import Publishes
 from ..manager import ResourceManager
 from ..operations import Operations
 from .async_bridge import AsyncBridge
-from .atomic_decorator import StrictAtomic, make_strict, without_atomic
+from .atomic_decorator import decorated_body, without_atomic
 from .databases import dsn_of, manager_of, vendor_of
 from .left_work import QueryThread, completed_on_own_loop, in_service, notice_dropped, query_tasks
 from .lending import Loan, recovery_hooks, require_driver
@@ -67,7 +68,7 @@ class Service(Operations):
 
     def _adapted(self, function: Callable[..., Any]) -> Callable[..., Any]:
         function = without_atomic(function, self.using)
-        strict = make_strict(function, self.using)
+        body = decorated_body(function)
 
         @wraps(function)
         def run(branch: object, /, *arguments: Any, **options: Any) -> Any:
@@ -75,11 +76,11 @@ class Service(Operations):
                 return function(branch, *arguments, **options)
 
             if isinstance(branch, SyncBranch):
-                return _run(Loan(self.using, branch, branch.async_branch, branch.run_directly, strict), call)
+                return _run(Loan(self.using, branch, branch.async_branch, branch.run_directly, body), call)
             if isinstance(branch, Publishes):
-                return _run_async(self.using, branch, strict, call)
+                return _run_async(self.using, branch, body, call)
             # SQLite's calls share a thread, and must not inherit each other's time zone, language or tenant.
-            return copy_context().run(_run, Loan(self.using, branch, None, None, strict), call)
+            return copy_context().run(_run, Loan(self.using, branch, None, None, body), call)
 
         return run if iscoroutinefunction(function) or iscoroutinefunction(inspect.unwrap(function)) else in_thread(run)
 
@@ -100,11 +101,11 @@ def _run(loan: Loan, call: Callable[[], Any]) -> Any:
     return value
 
 
-async def _run_async(alias: str, branch: object, strict: frozenset[StrictAtomic], call: Callable[[], Any]) -> Any:
+async def _run_async(alias: str, branch: object, body: CodeType | None, call: Callable[[], Any]) -> Any:
     """Runs an async function on the participant's event loop, with a thread of its own for `sync_to_async`."""
     thread: Any = QueryThread(alias)
     bridge = AsyncBridge(branch, thread.note_statement)
-    loan = Loan(alias, branch, branch, bridge, strict)
+    loan = Loan(alias, branch, branch, bridge, body)
     # `async with ThreadSensitiveContext()` would reuse an inherited context, and wait for its thread past the deadline.
     context = ThreadSensitiveContext()
     SyncToAsync.context_to_thread_executor[context] = thread

@@ -1345,6 +1345,125 @@ async def test_a_class_based_decorator_does_not_hide_a_rollback(box, decorator):
     assert sorted(box.orders()) == ["helper", "recursive"]
 
 
+def in_own_block(alias):
+    """A decorator that opens the block itself, and that runs the function again if it returns "again"."""
+
+    def decorate(function):
+        @functools.wraps(function)
+        def wrapper(*arguments, **options):
+            while True:
+                with transaction.atomic(alias):
+                    if (result := function(*arguments, **options)) != "again":
+                        return result
+                    transaction.set_rollback(True, alias)
+
+        return wrapper
+
+    return decorate
+
+
+def in_context_manager(alias):
+    @contextlib.contextmanager
+    def block():
+        with transaction.atomic(alias):
+            yield
+
+    return block()
+
+
+@on("sqlite", *SERVERS)
+@pytest.mark.parametrize("decorator", [in_own_block, in_context_manager])
+async def test_a_decorators_own_atomic_block_does_not_hide_a_rollback(box, decorator):
+    @decorator(box.alias)
+    def book(branch, how: str) -> None:
+        if how != "gives up at once":
+            box.tickets.create(show_id=1, order=how)
+        if how == "swallows":
+            with contextlib.suppress(IntegrityError):
+                box.tickets.create(show_id=1, order=how)
+        elif how == "rolls back an inner block":
+            with transaction.atomic(box.alias):
+                box.tickets.create(show_id=1, order="inner")
+                transaction.set_rollback(True, box.alias)
+        else:
+            if how == "gives up":  # an error that was handled properly must not be given as the reason
+                with contextlib.suppress(IntegrityError), transaction.atomic(box.alias):
+                    box.tickets.create(show_id=1, order=how)
+            transaction.set_rollback(True, box.alias)
+
+    reasons = {"swallows": "constraint", "gives up": "failed_transaction", "gives up at once": "failed_transaction"}
+    with recorded_alarms() as reported:
+        assert {how: (await box.step(book, how=how)).reason.partition(":")[0] for how in reasons} == reasons
+        assert isinstance(await box.step(book, how="rolls back an inner block"), Done)
+    assert (box.orders(), reported) == (["rolls back an inner block"], [])
+
+
+@on("postgres", "sqlite")
+async def test_a_decorator_can_roll_back_its_own_work_and_retry_the_function(box):
+    orders = ["first", "second"]
+
+    def probing(function):
+        @functools.wraps(function)
+        def wrapper(branch):
+            function(branch)
+            with transaction.atomic(box.alias):
+                box.tickets.create(show_id=1, order="probe")
+                transaction.set_rollback(True, box.alias)
+
+        return wrapper
+
+    @probing
+    @in_own_block(box.alias)
+    def book(branch) -> str | None:
+        box.tickets.create(show_id=1, order=orders.pop(0))
+        return "again" if orders else None
+
+    with recorded_alarms() as reported:
+        assert isinstance(await box.step(book), Done)
+    assert (box.orders(), reported) == (["second"], [])
+
+
+@on("sqlite", *SERVERS)
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("how", "orders", "is_reported"),
+    [
+        ("loses a row", ["a"], True),
+        ("loses a hook", ["a"], True),
+        ("has nothing to lose", ["a"], False),
+        ("asks for the rollback", ["a"], False),
+        ("rolls back the enclosing block", ["a"], False),
+        ("uses another block", ["a", "b"], False),
+    ],
+)
+async def test_an_error_caught_inside_a_block_causes_an_alarm_if_work_is_lost(box, is_async, how, orders, is_reported):
+    def book(branch) -> None:
+        box.tickets.create(show_id=1, order="a")
+        with transaction.atomic(box.alias):
+            with transaction.atomic(box.alias):  # the block that loses work
+                box.tickets.filter(order="none").update(show_id=2)
+                if how == "loses a hook":
+                    transaction.on_commit(lambda: None, box.alias)
+                elif how != "has nothing to lose":
+                    box.tickets.create(show_id=1, order="b")
+                try:
+                    with transaction.atomic(box.alias) if how == "uses another block" else contextlib.nullcontext():
+                        box.tickets.create(show_id=1, order="a")
+                except IntegrityError:
+                    if how == "asks for the rollback":
+                        transaction.set_rollback(True, box.alias)
+            transaction.set_rollback(how == "rolls back the enclosing block", box.alias)
+
+    async def book_async(branch) -> None:
+        await sync_to_async(book)(branch)
+
+    with recorded_alarms() as reported:
+        assert isinstance(await box.step(book_async if is_async else book), Done)
+    assert sorted(box.orders()) == orders
+    site = f"the atomic() block at {__file__}:{book.__code__.co_firstlineno + 3},"
+    assert [site in each for each in reported] == ([True] if is_reported else [])
+
+
 @on("sqlite")
 async def test_a_subclass_of_atomic_keeps_its_own_behavior(box):
     class Audited(transaction.Atomic):

@@ -1,0 +1,137 @@
+"""Notices when an `atomic` block rolls back although no exception leaves it.
+
+Django does that after `set_rollback(True)`, and after an error that was caught inside the block. The code after the
+block runs as if the work had been saved, so the branch could report success without that work.
+
+- If a decorator has put the block around the whole function, the function fails, as it would without the block.
+- If the block is inside the function, the branch continues, because that is what Django does. Losing writes to a caught
+  error causes an alarm. Calling `set_rollback(True)` shows that the rollback is intended.
+"""
+
+import sys
+from collections.abc import Callable, Iterator
+from types import CodeType, FrameType
+from typing import Any, Final, NamedTuple
+
+from ..calls.running import current_call
+from .default_atomic import has_written
+
+_FRAMEWORK: Final = ("django", "contextlib")
+
+
+class _Progress(NamedTuple):
+    """How much had happened when a block was entered.
+
+    actions: the statements and calls of `set_rollback` that came from the function's body.
+    """
+
+    writes: int
+    pending: int
+    actions: int
+
+
+class _LostWork(NamedTuple):
+    """A block that lost work to a caught error. site: the file and line of the block."""
+
+    site: str
+
+
+class SilentRollbackWatch:
+    """Wraps the savepoint methods of a `DatabaseWrapper`, and is one of its execute wrappers.
+
+    pending: the branch's events. Losses are recorded among them, so that a rollback of an enclosing block removes them.
+    body: the code of the function without its decorators, or None if it has none.
+    """
+
+    def __init__(self, wrapper: Any, pending: list[Any], body: CodeType | None) -> None:
+        self._wrapper, self._pending, self._body = wrapper, pending, body
+        self._create, wrapper.savepoint = wrapper.savepoint, self._create_savepoint
+        self._release, wrapper.savepoint_commit = wrapper.savepoint_commit, self._release_savepoint
+        self._roll_back, wrapper.savepoint_rollback = wrapper.savepoint_rollback, self._roll_back_savepoint
+        self._set_rollback, wrapper.set_rollback = wrapper.set_rollback, self._request_rollback
+        wrapper.execute_wrappers.append(self)
+        self._open: dict[str, _Progress] = {}
+        self._writes = self._actions = 0
+        self._is_requested = False
+        self.has_discarded_function = False
+        """A decorator's block has rolled back the function's latest run."""
+        self.error: BaseException | None = None
+        """The caught error that caused that rollback, if Django has recorded one."""
+
+    def __call__(self, execute: Callable[..., Any], sql: Any, parameters: Any, many: bool, context: Any) -> Any:
+        """Runs one statement."""
+        self._note_action()
+        result = execute(sql, parameters, many, context)
+        if self._open and has_written(sql, context["cursor"]):
+            self._writes += 1
+        return result
+
+    def finish(self) -> None:
+        """Call this when the function has returned. Removes the records, and reports the losses."""
+        losses = [each for each in self._pending if isinstance(each, _LostWork)]
+        self._pending[:] = [each for each in self._pending if not isinstance(each, _LostWork)]
+        if (call := current_call.get()) is None:
+            return
+        for loss in dict.fromkeys(losses):
+            call.alarm(
+                f"caught an error inside the atomic() block at {loss.site}, so Django rolled back the block's earlier "
+                "work: to keep that work, put the failing query in an atomic() block of its own, with `try` around "
+                "that block. To discard the work, call set_rollback(True) in the `except` clause",
+                is_loss=True,
+            )
+
+    def _note_action(self) -> None:
+        if self._is_body_running():
+            self._actions += 1
+            self.has_discarded_function = False  # the decorator is retrying
+
+    def _is_body_running(self) -> bool:
+        return self._body is not None and any(frame.f_code is self._body for frame in _frames(sys._getframe(1)))  # noqa: SLF001
+
+    def _request_rollback(self, rollback: bool) -> None:  # as Django's
+        self._set_rollback(rollback)
+        self._is_requested = rollback
+        self._note_action()
+
+    def _create_savepoint(self) -> str:
+        sid: str = self._create()
+        self._open[sid] = _Progress(self._writes, len(self._pending), self._actions)
+        return sid
+
+    def _release_savepoint(self, sid: str) -> None:
+        self._open.pop(sid, None)  # first, because Django raises the error if the release fails and it must roll back
+        self._release(sid)
+
+    def _roll_back_savepoint(self, sid: str) -> None:
+        pending, caller = len(self._pending), sys._getframe(1)  # noqa: SLF001
+        self._roll_back(sid)
+        is_requested, self._is_requested = self._is_requested, False
+        # Django never clears the error, which would then be blamed for a later, unrelated rollback.
+        error, self._wrapper.rollback_exc = self._wrapper.rollback_exc, None
+        if (entered := self._open.get(sid)) is None:
+            return
+        has_lost_work = self._writes > entered.writes or pending > entered.pending
+        self._writes = entered.writes
+        if not _is_normal_exit(caller):
+            return
+        if self._actions > entered.actions and not self._is_body_running():
+            self.has_discarded_function, self.error = True, error
+        elif has_lost_work and not is_requested:
+            self._pending.append(_LostWork(_application_site(caller)))
+
+
+def _frames(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _is_normal_exit(frame: FrameType) -> bool:
+    """Whether `frame` is `Atomic.__exit__` for a block that ends without an exception. Django offers no hook for it."""
+    return frame.f_code.co_name == "__exit__" and frame.f_locals.get("exc_type", Exception) is None
+
+
+def _application_site(start: FrameType) -> str:
+    outside = (each for each in _frames(start) if each.f_globals.get("__name__", "").split(".")[0] not in _FRAMEWORK)
+    frame = next(outside, start)
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
