@@ -27,6 +27,7 @@
                     remembers the latest unhandled exception of each branch
     tracebacks      logs a repeated traceback only occasionally
     timeouts        logs which time limit an operation has exceeded
+    step_outcomes   how a saga step ends if its operation has effects outside the database
     sandbox         runs operations in a transaction that is never committed, for tests
     null            a participant without data, for benchmarks
     shop/           the worked example: inventory, payments, orders, and an audit of all three

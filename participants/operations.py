@@ -430,14 +430,24 @@ class Operations:
 
     def undoes_refused(self, payload: bytes, what: After = After.UNDO) -> bool:
         """Whether the payload's operation needs its compensation, or its cancel, even after it has refused."""
+        operation = self._with_outside_effects(payload)
+        return operation is not None and what in operation.after
+
+    def is_irreversible(self, payload: bytes) -> bool:
+        """Whether the payload's operation may leave effects outside the database, but has no compensation."""
+        operation = self._with_outside_effects(payload)
+        return operation is not None and After.UNDO not in operation.after
+
+    def _with_outside_effects(self, payload: bytes) -> RegisteredFunction | None:
+        """Returns the payload's operation if it is registered with `undo_refused`, and the payload is valid."""
         if not self.may_leave_traces:
-            return False
+            return None
         try:
             operation, arguments = self._asked_for(payload)
             operation.check(arguments)
         except Refuse:
-            return False  # it will not run
-        return operation.undo_refused and what in operation.after
+            return None  # it will not run
+        return operation if operation.undo_refused else None
 
     def _asked_for(self, payload: bytes) -> "tuple[RegisteredFunction, dict[str, Any]]":
         """Returns the payload's operation and its unchecked arguments. Raises `Refuse`."""

@@ -25,6 +25,7 @@ from ..operations import After, Operations, Refuse, refused
 from ..records.step_tables import ScanPosition, ended_of
 from ..rules.branch import Horizon
 from ..rules.step import Reaction, Sagas, StepRecord, StepState, StepWork, finish, not_undone, receive, to_undo
+from ..step_outcomes import finish_operation, has_outside_effects
 from .branch_rows import KeyTaken
 from .database import NUMBER_LIMIT
 from .settings import PreparedSettings
@@ -139,9 +140,7 @@ class Steps:
         self, gid: Gid, message: StepRequest, stored: StepRecord, begun: StepRecord, expires_s: float
     ) -> StepRecord:
         key, payload = BranchId(message.gid, message.branch), begun.payload or b"null"
-        # A step that has begun may have external effects, even if this version of the program lacks the operation.
-        leaves_traces = stored.state is StepState.BEGUN or self._operations.undoes_refused(payload)
-        if leaves_traces and stored.state is StepState.UNKNOWN:
+        if stored.state is StepState.UNKNOWN and has_outside_effects(self._operations, begun.kind, payload):
             await self._keep(gid, key.branch, stored, begun)
             stored = begun
 
@@ -165,7 +164,7 @@ class Steps:
                     del self._done_here[next(iter(self._done_here))]
             return record
         except Refuse as error:
-            reaction = finish(stored, message, refused(key, error), undo_refused=leaves_traces)
+            reaction = finish_operation(self._operations, stored, message, refused(key, error))
             if isinstance(reaction.answer, Pending):  # after a halt, even a retryable refusal is final
                 raise
         await self._keep(gid, key.branch, stored, reaction.record)

@@ -22,10 +22,11 @@ from outlast.coordinator.protocol.messages import (
 
 from ..failed_operations import compensating
 from ..manager import BranchId, Envelope
-from ..operations import After, Refuse, refused
+from ..operations import After, Operations, Refuse, refused
 from ..records.step_tables import EndedSagas, StepTables
 from ..rules.branch import Horizon, observe
-from ..rules.step import StepRecord, StepState, StepWork, finish, not_undone, receive, to_undo
+from ..rules.step import StepRecord, StepState, StepWork, not_undone, receive, to_undo
+from ..step_outcomes import finish_operation
 from .branch import Blocked
 from .work import Worker
 
@@ -33,8 +34,8 @@ from .work import Worker
 class StepRunner:
     """Runs saga steps in one open database. `now` returns the Unix time in seconds."""
 
-    def __init__(self, records: StepTables, worker: Worker, now: Callable[[], float]) -> None:
-        self._records, self._worker, self._now = records, worker, now
+    def __init__(self, records: StepTables, operations: Operations, worker: Worker, now: Callable[[], float]) -> None:
+        self._records, self._operations, self._worker, self._now = records, operations, worker, now
         self.ended = EndedSagas(records.sagas())
 
     def begin(self, messages: Sequence[Envelope], horizons: Mapping[str, Horizon]) -> None:
@@ -64,8 +65,7 @@ class StepRunner:
             if reaction.work is StepWork.RUN:
                 payload = reaction.record.payload or b"null"
                 outcome = self._done(envelope.id, reaction.record, payload, refusal)
-                # A step that has begun may have external side effects, even if this version lacks the operation.
-                reaction = finish(stored, message, outcome, undo_refused=stored.state is StepState.BEGUN)
+                reaction = finish_operation(self._operations, stored, message, outcome)
             elif reaction.work is StepWork.UNDO:
                 why = refusal or self._undone(envelope.id, stored, message)
                 if why is not None:

@@ -49,6 +49,7 @@ from ..rules.branch import (
     receive,
 )
 from ..rules.step import Sagas
+from ..step_outcomes import has_outside_effects
 from . import outbox
 from .branch import Blocked
 from .holders import Holders
@@ -145,7 +146,7 @@ class Store:
                 if not is_reopening:  # a table that was added in the meantime must not stop a running participant
                     require_fit(self._worker.unfit, settings.left_alone)
             self._db.pragma("foreign_keys", True)
-            self._steps = StepRunner(self.records.steps, self._worker, now)
+            self._steps = StepRunner(self.records.steps, self._operations, self._worker, now)
             self._schema_version: int | None = self._db.pragma("schema_version")
             self._horizons = self.records.horizons()
             self._prepared = self.records.prepared()
@@ -263,7 +264,11 @@ class Store:
     def _begin(self, messages: Sequence[Envelope]) -> set[BranchId]:
         """Durably records work with external side effects before it runs. Returns the reservations among that work."""
         undoes = self._operations.undoes_refused
-        steps = [each for each in messages if isinstance(each.message, Do) and undoes(each.message.payload)]
+        steps = [
+            each
+            for each in messages
+            if isinstance(do := each.message, Do) and has_outside_effects(self._operations, do.kind, do.payload)
+        ]
         tries = [
             (each, each.message.payload.lstrip())
             for each in messages

@@ -93,6 +93,18 @@ def register(operations: Operations, books_of: type[Books]) -> None:
         TRACES.discard(branch.idempotency_key)
         await take(branch, account, -(done or 0))
 
+    @operations.operation("ship", undo_refused=True)
+    async def ship(branch: Any, account: str, then: str) -> int:
+        """The courier accepts the parcel, but its first response is lost."""
+        is_first = branch.idempotency_key not in TRACES
+        TRACES.add(branch.idempotency_key)
+        if is_first or then == "fail":
+            raise Refuse("no response", retryable=True)
+        if then == "refuse":
+            raise Refuse("no")
+        await take(branch, account, 1)
+        return 1
+
     @operations.operation("faulty")
     async def faulty(branch: Any, account: str) -> None:
         await take(branch, account, 1)
@@ -343,6 +355,27 @@ class StepContract:
         assert await do(bench, gid, kind="pivot", op="call", account="ann", how="fail") == pending(gid, "later")
         assert isinstance(await insist(partial(send, bench, Halt(gid=gid, branch="b"))), Refused)
         assert (set(), 100) == (TRACES, await bench.balance("ann"))
+
+    @pytest.mark.parametrize("then", ["pass", "fail"])
+    async def test_a_halted_pivot_with_outside_effects_runs_again_even_without_a_compensation(
+        self, bench, then, caplog
+    ):
+        TRACES.clear()
+        gid = bench.gid()
+        assert await do(bench, gid, kind="pivot", op="ship", account="ann", then=then) == pending(gid, "no response")
+        await bench.restart()
+        for _ in range(2):
+            answer = await send(bench, Halt(gid=gid, branch="b"))
+            assert answer == (done(gid, b"1") if then == "pass" else refused(gid, "no response"))
+        assert await bench.balance("ann") == (99 if then == "pass" else 100)
+        assert caplog.text.count(f"ALARM: saga {gid} is aborting") == (then == "fail")
+
+    async def test_a_pivot_with_outside_effects_can_refuse_without_a_compensation(self, bench, caplog):
+        TRACES.clear()
+        gid = bench.gid()
+        attempt = partial(do, bench, gid, kind="pivot", op="ship", account="ann", then="refuse")
+        assert [await attempt(), await attempt()] == [pending(gid, "no response"), refused(gid, "no")]
+        assert "ALARM" not in caplog.text
 
     async def test_outside_effects_stay_on_record_while_the_operation_is_unknown(self, bench):
         TRACES.clear()

@@ -66,6 +66,10 @@ class Noted(Operations):
         """Returns whether the payload's operation may leave effects even if it refuses."""
         return self._noted.undoes_refused(payload, what)
 
+    def is_irreversible(self, payload: bytes) -> bool:
+        """Returns whether the payload's operation may leave effects, but has no compensation."""
+        return self._noted.is_irreversible(payload)
+
 
 def _note(branch: Any, what: str, value: Any) -> Any:
     row = (uuid4().hex, branch.gid, what)
