@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection
 from copy import deepcopy
 from datetime import date, time
 from enum import Enum
-from types import UnionType
+from types import NoneType, UnionType
 from typing import Any, Final
 
 from outlast.coordinator.client.interface import Declaration
@@ -16,6 +16,7 @@ from outlast.coordinator.reading.mismatch import Mismatch
 from outlast.coordinator.reading.round_trip import builds_objects, check_bytes, check_result
 
 from .calls.call import Call
+from .calls.failed_attempts import warn_if_failure_is_ignored
 from .calls.missing_branch import FirstParameter
 from .calls.outcomes import Refuse
 from .calls.placement import placement_of
@@ -298,6 +299,8 @@ class RegisteredFunction:
             if converter.hint == bare.hint or (converter.is_plain and bare.is_plain):
                 found.kinds[name] = self.kinds[name]  # the same values, also if a validator has rounded them
         found.required = self.required & found.kinds.keys()
+        if self.undo_refused and after is not After.CONFIRM:
+            warn_if_failure_is_ignored(found.name, function, has_result=self.returns not in (None, NoneType))
         if has_only_decorators_of(function, self.function):
             # A decorator may supply an omitted argument to both functions. Passing the default would override it here.
             found.own_defaults = {

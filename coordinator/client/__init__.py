@@ -58,7 +58,7 @@ from .retries import Retries
 from .saga import Returned, Saga, Step, TypedStep
 from .sync import SyncClient
 from .sync_transaction import SyncTransaction
-from .transaction import ApplicationTransaction, Enlistable, HooksPending, OpenBranch
+from .transaction import ApplicationTransaction, Enlistable, HookFailed, HooksPending, OpenBranch
 
 __all__ = [
     "Address",
@@ -74,6 +74,7 @@ __all__ = [
     "Definite",
     "Enlistable",
     "Forgotten",
+    "HookFailed",
     "HooksPending",
     "Indefinite",
     "Interface",

@@ -372,6 +372,7 @@ class Client:
             patience_s=self._patience_s if patience_s is None else patience_s,
             wait=wait,
             participants=_names(participants),
+            may_be_shared=key is not None,
         )
 
     async def may_retry(self, failures: int) -> bool:

@@ -208,7 +208,7 @@ class SyncTransaction:
         is_committed = self._transaction.is_committed
         if is_committed and not self._transaction.is_ready_for_hooks:
             return
-        with ExitStack() as calls:
+        with self._transaction.running_hooks(), ExitStack() as calls:
             while self._works:
                 work = self._works.pop()
                 calls.callback(work.complete if is_committed else work.undo)

@@ -24,15 +24,18 @@ even if this process dies. An exception that escapes the outer block or an `enli
 | cancelled during the commit | prepared | is asked to abort, but may commit | the cancellation; see `tx.result` |
 
 The abort request does not have to arrive. Nothing commits unless the commit was requested, and the cluster aborts on
-its own at the deadline. The deadline is `timeout_s` after the start, includes the votes, and is never extended. A block
-that is still running then is cancelled, as by `asyncio.timeout`, because its locks would only block others. A frozen
-process cannot cancel anything, so the databases enforce the deadline too.
+its own at the deadline. If the application has chosen the key, however, another process can request the commit, so an
+unconfirmed abort raises `OutcomeUnknown` instead of `TransactionAborted`.
+
+The deadline is `timeout_s` after the start, includes the votes, and is never extended. A block that is still running
+then is cancelled, as by `asyncio.timeout`, because its locks would only block others. A frozen process cannot cancel
+anything, so the databases enforce the deadline too.
 """
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self, TypeVar, runtime_checkable
@@ -44,7 +47,9 @@ from .errors import (
     Conflict,
     Definite,
     OutcomeUnknown,
+    Overloaded,
     TransactionAborted,
+    Unavailable,
 )
 from .results import TransactionResult
 from .unentered import UnenteredBlocks
@@ -86,6 +91,14 @@ class HooksPending(OutcomeUnknown):
 
     Do not repeat the work. `tx.run_hooks()` waits again and runs the hooks. This is a subclass of `OutcomeUnknown` so
     that existing handlers look the transaction up instead of reporting a failure.
+    """
+
+
+class HookFailed(OutcomeUnknown):
+    """The transaction is committed, but a commit hook's own call to the cluster has failed. See `__cause__`.
+
+    Do not repeat the work. Like `HooksPending`, this is an `OutcomeUnknown`, so that existing handlers look the
+    transaction up.
     """
 
 
@@ -149,7 +162,10 @@ class ApplicationTransaction:
         patience_s: float,
         wait: Until,
         participants: Sequence[str] = (),
+        may_be_shared: bool = False,
     ) -> None:
+        self._may_be_shared = may_be_shared
+        """The application has chosen the key, so another process may be working on the same transaction."""
         self._participants = participants
         self._client = client
         self._timeout_s = timeout_s
@@ -264,11 +280,27 @@ class ApplicationTransaction:
         """Tells the branches the outcome, unless their hooks must wait. An exception in one does not skip the rest."""
         if self.is_committed and not self.is_ready_for_hooks:
             return
-        async with AsyncExitStack() as calls:
-            while self._unsettled:
-                branch = self._unsettled.pop()
-                if hasattr(branch, "settle"):
-                    calls.push_async_callback(branch.settle, committed=self.is_committed)
+        with self.running_hooks():
+            async with AsyncExitStack() as calls:
+                while self._unsettled:
+                    branch = self._unsettled.pop()
+                    if hasattr(branch, "settle"):
+                        calls.push_async_callback(branch.settle, committed=self.is_committed)
+
+    @contextmanager
+    def running_hooks(self) -> Iterator[None]:
+        """Keeps the failure of a commit hook's own transaction from being mistaken for the outcome of this one."""
+        try:
+            yield
+        except (TransactionAborted, Overloaded, Unavailable, OutcomeUnknown) as error:
+            if not self.is_committed:
+                raise
+            raise HookFailed(
+                f"{self.gid} is committed, so do not repeat the work. One of its commit hooks raised "
+                f"{type(error).__name__}: {error}",
+                key=self._key,
+                gid=self.gid,
+            ) from error
 
     async def _end(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -541,13 +573,20 @@ class ApplicationTransaction:
                     log_overdue_prepare(self.gid, name)
             raise TimeoutError(self._too_late)
 
-    async def _aborted(self, reason: str) -> TransactionAborted | Conflict:
+    async def _aborted(self, reason: str) -> TransactionAborted | Conflict | OutcomeUnknown:
         """Aborts, and returns the exception to raise. A commit can only come from another block with the same key."""
         told = await _finish(self._give_up())
         if self.result.committed:
             found = self._found
             found.add_note(self._overtaken)
             return found
+        if not told and self._may_be_shared:
+            return OutcomeUnknown(
+                f"this block tried to abort {self.gid} ({reason}), but the cluster did not confirm the abort. Another "
+                "process with the same key may have committed, so query the transaction before you use a new key",
+                key=self._key,
+                gid=self.gid,
+            )
         if not told:
             self._known = replace(self.result, reason=reason, retryable=True)
         elif self.result.aborted:

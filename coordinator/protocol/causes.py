@@ -22,6 +22,9 @@ TOO_SLOW: Final = "too_slow"
 COMPENSATION_FAILED: Final = "compensation_failed"
 """Begins the reason for retrying a step that has refused, but cannot report that until it has been compensated."""
 
+MAY_HAVE_RUN: Final = "may_have_run"
+"""Begins the reason of a halted pivot that has failed, but may have left effects that nothing can compensate."""
+
 EXCEPTION_LENGTH: Final = 300
 """The most characters of such an exception, its class and its message together, that are passed on."""
 

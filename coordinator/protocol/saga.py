@@ -33,7 +33,7 @@ A branch that an operator has resolved by hand counts as finished, whatever its 
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from .causes import COMPENSATION_FAILED
+from .causes import COMPENSATION_FAILED, MAY_HAVE_RUN
 from .effects import Effect, Send, SetDeadline, TellClient
 from .entries import (
     Acknowledged,
@@ -113,8 +113,9 @@ class Saga:
             if not refusals and (pivot is None or pivot.resolved is None):
                 return None  # the pivot's participant is already being asked
             reason, retryable = txn.closing, is_timing_out(txn)
-            if retryable and refusals and refusals[0].started:
-                # A person has refused after the deadline. Reporting a timeout would make the submitter ask again.
+            if retryable and refusals and (refusals[0].started or refusals[0].reason.startswith(f"{MAY_HAVE_RUN}: ")):
+                # A person has refused after the deadline, or the pivot may have had an effect. Reporting a timeout
+                # would make the submitter run the pivot again.
                 reason, retryable = f"{refusals[0].branch} refused: {refusals[0].reason}", False
         elif refusals:
             reason = f"{refusals[0].branch} refused: {refusals[0].reason}"

@@ -121,6 +121,15 @@ class AdapterAlarms:
             "nothing can have changed",
         )
 
+    def refused_after_interruption(self, key: BranchId) -> None:
+        """Reports a pivot's refusal that Outlast accepts, although an interrupted call may have done the work."""
+        self._alarm(
+            "do",
+            key,
+            "refused a pivot, so the saga aborts, but an earlier call was interrupted and may have done the work. "
+            "Check the data. Implement `find_done`, so that Outlast can look for that work",
+        )
+
     def search_refused(self, key: BranchId) -> None:
         """Reports a refusal from `find_done` that Outlast accepts, although the search itself may have failed."""
         self._alarm(

@@ -169,6 +169,8 @@ class StepRunner:
                 await self._methods.alarms.verify_refusal(
                     key, partial(self._methods.find, key, stored_value(record.payload))
                 )
+            elif left_s is not None:
+                self._methods.alarms.refused_after_interruption(key)
         return _Attempt(refused(key, refuse))
 
     def _returned(self, method: str, key: BranchId, record: StepRecord, value: Any) -> _Attempt:

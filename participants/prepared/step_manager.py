@@ -140,6 +140,7 @@ class Steps:
         self, gid: Gid, message: StepRequest, stored: StepRecord, begun: StepRecord, expires_s: float
     ) -> StepRecord:
         key, payload = BranchId(message.gid, message.branch), begun.payload or b"null"
+        is_retry = stored.state is StepState.BEGUN
         if stored.state is StepState.UNKNOWN and has_outside_effects(self._operations, begun.kind, payload):
             await self._keep(gid, key.branch, stored, begun)
             stored = begun
@@ -164,7 +165,7 @@ class Steps:
                     del self._done_here[next(iter(self._done_here))]
             return record
         except Refuse as error:
-            reaction = finish_operation(self._operations, stored, message, refused(key, error))
+            reaction = finish_operation(self._operations, stored, message, refused(key, error), is_retry=is_retry)
             if isinstance(reaction.answer, Pending):  # after a halt, even a retryable refusal is final
                 raise
         await self._keep(gid, key.branch, stored, reaction.record)

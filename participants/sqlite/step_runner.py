@@ -37,9 +37,12 @@ class StepRunner:
     def __init__(self, records: StepTables, operations: Operations, worker: Worker, now: Callable[[], float]) -> None:
         self._records, self._operations, self._worker, self._now = records, operations, worker, now
         self.ended = EndedSagas(records.sagas())
+        self._untried: set[BranchId] = set()
+        """The steps that the latest call of `begin` has recorded, and that have not run yet."""
 
     def begin(self, messages: Sequence[Envelope], horizons: Mapping[str, Horizon]) -> None:
         """Records that these steps may have external side effects. The records must be durable before the steps run."""
+        self._untried.clear()
         for envelope in messages:
             message, stamp = envelope
             gid = _parsed(message.gid)
@@ -49,6 +52,7 @@ class StepRunner:
             reaction = receive(stored, horizon, self.ended.of(gid.cluster), message, stamp)
             if reaction.work is StepWork.RUN and stored.state is StepState.UNKNOWN:
                 self._records.save(gid, message.branch, reaction.record, self._now())
+                self._untried.add(envelope.id)
 
     def answer(self, envelope: Envelope, horizon: Horizon, refusal: Refuse | None) -> Answer:
         """Does the work that a message about a step requests, and returns the answer.
@@ -64,8 +68,10 @@ class StepRunner:
             reaction = receive(stored, horizon, self.ended.of(gid.cluster), message, stamp)
             if reaction.work is StepWork.RUN:
                 payload = reaction.record.payload or b"null"
+                is_retry = envelope.id not in self._untried
+                self._untried.discard(envelope.id)
                 outcome = self._done(envelope.id, reaction.record, payload, refusal)
-                reaction = finish_operation(self._operations, stored, message, outcome)
+                reaction = finish_operation(self._operations, stored, message, outcome, is_retry=is_retry)
             elif reaction.work is StepWork.UNDO:
                 why = refusal or self._undone(envelope.id, stored, message)
                 if why is not None:

@@ -102,6 +102,8 @@ def register(operations: Operations, books_of: type[Books]) -> None:
             raise Refuse("no response", retryable=True)
         if then == "refuse":
             raise Refuse("no")
+        if then == "crash":
+            raise ZeroDivisionError
         await take(branch, account, 1)
         return 1
 
@@ -366,16 +368,26 @@ class StepContract:
         await bench.restart()
         for _ in range(2):
             answer = await send(bench, Halt(gid=gid, branch="b"))
-            assert answer == (done(gid, b"1") if then == "pass" else refused(gid, "no response"))
+            assert answer == (done(gid, b"1") if then == "pass" else refused(gid, "may_have_run: no response"))
         assert await bench.balance("ann") == (99 if then == "pass" else 100)
         assert caplog.text.count(f"ALARM: saga {gid} is aborting") == (then == "fail")
 
-    async def test_a_pivot_with_outside_effects_can_refuse_without_a_compensation(self, bench, caplog):
+    @pytest.mark.parametrize(
+        ("then", "is_retry", "reason", "is_reported"),
+        [("refuse", False, "no", False), ("refuse", True, "no", True), ("crash", False, "operation_failed", True)],
+    )
+    async def test_a_refused_pivot_without_a_compensation_causes_an_alarm_if_it_may_have_had_an_effect(
+        self, bench, caplog, then, is_retry, reason, is_reported
+    ):
         TRACES.clear()
         gid = bench.gid()
-        attempt = partial(do, bench, gid, kind="pivot", op="ship", account="ann", then="refuse")
-        assert [await attempt(), await attempt()] == [pending(gid, "no response"), refused(gid, "no")]
-        assert "ALARM" not in caplog.text
+        attempt = partial(do, bench, gid, kind="pivot", op="ship", account="ann", then=then)
+        if is_retry:
+            assert await attempt() == pending(gid, "no response")
+        else:
+            TRACES.add(f"{gid}/b")  # so that the first response is not lost
+        assert await attempt() == refused(gid, reason)
+        assert (f"ALARM: saga {gid} is aborting" in caplog.text) is is_reported
 
     async def test_outside_effects_stay_on_record_while_the_operation_is_unknown(self, bench):
         TRACES.clear()

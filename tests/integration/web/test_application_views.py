@@ -31,6 +31,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scop
 
 from outlast.coordinator.client import (
     Client,
+    HookFailed,
     HooksPending,
     InvalidRequest,
     OutcomeUnknown,
@@ -480,6 +481,20 @@ async def test_hooks_run_outside_of_all_transactions_and_survive_another_branchs
 
     await in_thread(view)
     assert ran == [(False, 9), [1, 2]]
+
+
+async def test_the_aborted_transaction_of_a_hook_is_not_mistaken_for_the_outcome(shop: Shop) -> None:
+    def hook() -> None:
+        shop.client.abort(shop.client.begin().gid).raise_for_abort()
+
+    def view() -> None:
+        with pytest.raises(HookFailed) as caught, shop.client.transaction() as tx, tx.enlist("shop", connection):
+            Order.objects.create(number=1)
+            transaction.on_commit(hook)
+        assert isinstance(caught.value.__cause__, TransactionAborted)
+        assert (caught.value.gid, shop.orders) == (tx.gid, [1])
+
+    await in_thread(view)
 
 
 @pytest.mark.parametrize("wait", ["decided", "ended"])

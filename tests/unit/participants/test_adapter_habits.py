@@ -186,6 +186,17 @@ async def test_without_a_search_a_refusal_after_a_timeout_does_not_run_a_cancell
     assert "raised Refuse after TimeoutError" in caplog.text
 
 
+@pytest.mark.parametrize("faults", [[], [OSError("no response")]])
+async def test_without_a_search_a_pivot_that_refuses_after_an_interrupted_call_raises_an_alarm(opened, caplog, faults):
+    async with opened(Blind) as adapter:
+        adapter.faults = list(faults)
+        if faults:
+            assert isinstance(await adapter.send(Do, kind="pivot"), Pending)
+        adapter.faults = [Refuse("past_cutoff")]
+        assert (await adapter.send(Do, kind="pivot")).reason == "past_cutoff"
+    assert ("an earlier call was interrupted and may have done the work" in caplog.text) == bool(faults)
+
+
 async def test_a_search_that_times_out_does_not_restart_the_wait_for_late_work(opened, clock):
     class SlowSearch(Blind):
         async def find_done(self, branch, payload):

@@ -344,3 +344,37 @@ async def test_an_operations_own_timeout_reaches_a_manager_that_has_its_own_kind
 def test_a_stored_decimal_that_is_not_finite_causes_a_warning(caplog, stored, restored, warnings):
     assert Converter(Decimal).restore(stored, "refund: done") == restored
     assert caplog.text.count("refund: done must be a decimal, not NaN or infinity") == warnings
+
+
+def refunds_blindly(branch, done, cents: int) -> None:
+    branch.execute("UPDATE account SET cents = cents + ?", (cents,))
+
+
+def refunds_after_success(branch, done, cents: int) -> None:
+    if done is not None:
+        refunds_blindly(branch, done, cents)
+
+
+def only_calls_a_service(branch, done, cents: int) -> None:
+    str(branch.idempotency_key)
+
+
+@pytest.mark.parametrize("what", ["undo", "cancel"])
+@pytest.mark.parametrize(
+    ("undo_refused", "returns", "function", "warning"),
+    [
+        (True, int, refunds_blindly, "never checks `done`"),
+        (True, None, refunds_after_success, "cannot tell success from failure"),
+        (True, int, refunds_after_success, None),
+        (True, None, only_calls_a_service, None),
+        (False, None, refunds_blindly, None),
+    ],
+)
+def test_a_function_that_would_reverse_a_failed_attempt_causes_a_warning(
+    caplog, what, undo_refused, returns, function, warning
+):
+    def charge(branch, cents: int): ...
+
+    charge.__annotations__["return"] = returns
+    getattr(Operations().operation(undo_refused=undo_refused)(charge), what)(function)
+    assert [warning in each for each in caplog.messages] == ([True] if warning else [])

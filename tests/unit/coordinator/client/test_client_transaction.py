@@ -12,6 +12,7 @@ import pytest
 from outlast.coordinator.client import (
     Client,
     Conflict,
+    HookFailed,
     InvalidRequest,
     OutcomeUnknown,
     SyncClient,
@@ -504,6 +505,35 @@ async def test_a_failed_abort_request_is_reported_and_the_deadline_aborts(
     assert isinstance(aborted.value.__cause__, DatabaseError)
     expire(node, tx.gid)
     await ended(node)
+
+
+async def test_an_unconfirmed_abort_is_an_unknown_outcome_if_another_process_may_share_the_key(client, monkeypatch):
+    async def overtaken(gid, **_):
+        await client.commit(gid, ["orders"])  # as the other process does
+        raise Unavailable("no node could")
+
+    monkeypatch.setattr(client, "abort", overtaken)
+    with pytest.raises(OutcomeUnknown, match="did not confirm the abort") as caught:
+        async with client.transaction(key="both") as tx, tx.enlist("orders", Source(refuses=True)):
+            pass
+    assert isinstance(caught.value.__cause__, DatabaseError)
+    assert (await client.get(caught.value.gid)).committed
+
+
+@pytest.mark.parametrize(
+    ("error", "raised"),
+    [(Unavailable("no node"), HookFailed), (OutcomeUnknown("lost"), HookFailed), (KeyError(), None)],
+)
+async def test_the_failed_call_of_a_commit_hook_is_not_mistaken_for_the_outcome(client, error, raised):
+    async def settle(*, committed):
+        raise error
+
+    with pytest.raises(raised or type(error)) as caught:
+        async with client.transaction() as tx, tx.enlist("orders", Source()) as work:
+            work.settle = settle
+    assert tx.result.committed
+    if raised:
+        assert (caught.value.gid, caught.value.__cause__) == (tx.gid, error)
 
 
 async def test_misuse_raises_clear_errors(client: Client) -> None:

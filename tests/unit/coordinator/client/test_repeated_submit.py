@@ -15,6 +15,7 @@ from outlast.coordinator.client import (
     InvalidRequest,
     OutcomeUnknown,
     Overloaded,
+    Saga,
     TransactionAborted,
     Unavailable,
 )
@@ -153,6 +154,13 @@ async def test_a_long_saga_is_found_after_the_keys_of_earlier_attempts_have_expi
         scripted.rule = honest
     third = await submit(key="order/try-3")
     assert (await submit(key=key, tries=5)).gid == third.gid
+
+
+async def test_a_saga_with_a_pivot_counts_as_long_because_an_approval_has_no_time_limit(client):
+    plan = Saga()
+    plan.pivot("stock", {})
+    second = await client.submit(plan, key="order/try-2")
+    assert (await client.submit(plan, key="order", tries=3)).gid == second.gid
 
 
 async def test_a_long_saga_runs_with_a_warning_if_the_nodes_reject_the_search(client, monkeypatch, caplog):

@@ -1,5 +1,6 @@
 """Sagas that retry a step until its bug is fixed (`Saga(retry_errors=True)`), on a real node and a real database."""
 
+import asyncio
 import time
 from collections import Counter
 from contextlib import closing
@@ -15,7 +16,7 @@ from outlast.coordinator.config import Limits
 from outlast.participants.rules import step as step_rules
 from outlast.participants.server import start
 from outlast.participants.sqlite import SqliteManager
-from tests.support.nodes import QUICK, configs, running
+from tests.support.nodes import QUICK, configs, expire, running
 from tests.support.waiting import eventually
 
 SCHEMA = "CREATE TABLE sale (id TEXT PRIMARY KEY NOT NULL, what TEXT NOT NULL)"
@@ -92,6 +93,25 @@ async def test_the_test_catches_a_participant_that_records_an_exception_as_a_ref
     monkeypatch.setattr(step_rules, "_may_pass", lambda message, refusal: refusal.retryable or message.kind == "retry")
     with pytest.raises(AssertionError, match="nothing is undone"):
         await check_repair(till)
+
+
+async def test_a_saga_whose_pivot_may_have_had_an_effect_is_not_resubmitted(till):
+    keys = set()
+
+    @till.operations.operation("ship", undo_refused=True)
+    def ship(branch) -> None:
+        keys.add(branch.idempotency_key)
+        raise Refuse("no_response", retryable=True)
+
+    await till.restart()
+    plan = Saga()
+    plan.pivot("till", {"op": "ship"})
+    async with Client([till.node.url], patience_s=60) as client:
+        submitted = asyncio.create_task(client.submit(plan, key="order", tries=2, timeout_s=3600))
+        (key,) = await eventually(lambda: keys)
+        expire(till.node, key.partition("/")[0])
+        txn = await submitted
+    assert (txn.reason, txn.retryable, keys) == ("till refused: may_have_run: no_response", False, {key})
 
 
 async def test_the_failing_compensation_of_a_refused_step_is_stuck_before_the_deadline(till):
