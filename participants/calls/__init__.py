@@ -35,6 +35,7 @@
     returned_futures     recognizes a future that a function returns instead of waiting for it
     returned_values      finds exceptions and unawaited coroutines inside a return value
     error_results        warns about a return value such as `{"ok": False}`
+    failed_attempts      warns about a compensation that cannot tell a failed operation from a successful one
     missing_branch       notices an event handler that lacks its `branch` parameter
     dropped_generators   waits for the cleanup of an async generator that was dropped inside a block
     commit_hooks         runs callbacks after a function's transaction has committed

@@ -41,6 +41,10 @@ class Driver(ABC):
     def run(self, sql: Any, parameters: Any) -> Result:
         """Runs a statement, and raises the errors of Django's own driver. `parameters` is None if there are none."""
 
+    def count_queued(self) -> int:
+        """Returns a number that grows with each event and commit hook."""
+        return len(self.pending)
+
     def finish(self, *, has_hooks: bool) -> None:  # noqa: B027
         """Called when the function has returned. A branch with commit hooks must not vote read-only."""
 

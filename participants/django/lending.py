@@ -85,7 +85,7 @@ class Loan:
         wrapper.force_debug_cursor = own.force_debug_cursor
         wrapper.on_commit = self._on_commit
         watch_atomic_blocks(wrapper)
-        self._rollbacks = SilentRollbackWatch(wrapper, driver.pending, self._body)  # last, so that Django is its caller
+        self._rollbacks = SilentRollbackWatch(driver, self._body)  # last, so that Django is its caller
         self._own, connections[self._alias] = own, wrapper
         if self._alias != DEFAULT_DB_ALIAS:
             connections[DEFAULT_DB_ALIAS].on_commit = self._on_default_commit
@@ -117,7 +117,8 @@ class Loan:
                 raise cause
             raise Refuse(
                 "failed_transaction: the function returned, but Django's transaction is marked for rollback; raise"
-                " Refuse instead of calling set_rollback(), and catch errors outside an atomic() block of their own"
+                " Refuse instead of calling set_rollback(). To continue after an error, put the failing query in its"
+                " own atomic() block, with `try` around that block"
             ) from error
         if wrapper.savepoint_ids:
             raise Refuse("not_entered: the function entered an atomic() block and did not leave it")

@@ -49,6 +49,10 @@ class SqliteDriver(Driver):
         enable_select_for_update(self.wrapper)
         self.wrapper.ops.last_executed_query = BaseDatabaseOperations(self.wrapper).last_executed_query
 
+    def count_queued(self) -> int:
+        """Adds the events, which SQLite writes at once instead of queuing them."""
+        return super().count_queued() + self._branch.published
+
     def finish(self, *, has_hooks: bool) -> None:  # noqa: ARG002  # the worker sees the hooks itself
         """Raises an error that the function must not have handled."""
         if self._failure is not None:

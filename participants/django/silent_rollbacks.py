@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from ..calls.running import current_call
 from .default_atomic import has_written
+from .driver import Driver
 
 _FRAMEWORK: Final = ("django", "contextlib")
 
@@ -26,7 +27,7 @@ class _Progress(NamedTuple):
     """
 
     writes: int
-    pending: int
+    queued: int
     actions: int
 
 
@@ -39,12 +40,14 @@ class _LostWork(NamedTuple):
 class SilentRollbackWatch:
     """Wraps the savepoint methods of a `DatabaseWrapper`, and is one of its execute wrappers.
 
-    pending: the branch's events. Losses are recorded among them, so that a rollback of an enclosing block removes them.
+    Losses are recorded in the driver's `pending` list, so that a rollback of an enclosing block removes them.
+
     body: the code of the function without its decorators, or None if it has none.
     """
 
-    def __init__(self, wrapper: Any, pending: list[Any], body: CodeType | None) -> None:
-        self._wrapper, self._pending, self._body = wrapper, pending, body
+    def __init__(self, driver: Driver, body: CodeType | None) -> None:
+        wrapper = driver.wrapper
+        self._driver, self._wrapper, self._pending, self._body = driver, wrapper, driver.pending, body
         self._create, wrapper.savepoint = wrapper.savepoint, self._create_savepoint
         self._release, wrapper.savepoint_commit = wrapper.savepoint_commit, self._release_savepoint
         self._roll_back, wrapper.savepoint_rollback = wrapper.savepoint_rollback, self._roll_back_savepoint
@@ -53,6 +56,10 @@ class SilentRollbackWatch:
         self._open: dict[str, _Progress] = {}
         self._writes = self._actions = 0
         self._is_requested = False
+        self._is_handled = False
+        """The rollback was requested by an `except` clause outside the function, so the error has been handled."""
+        self._innermost: tuple[object, int] = None, 0
+        """The block of the latest statement, and the number of writes before its first statement."""
         self.has_discarded_function = False
         """A decorator's block has rolled back the function's latest run."""
         self.error: BaseException | None = None
@@ -61,7 +68,16 @@ class SilentRollbackWatch:
     def __call__(self, execute: Callable[..., Any], sql: Any, parameters: Any, many: bool, context: Any) -> Any:
         """Runs one statement."""
         self._note_action()
-        result = execute(sql, parameters, many, context)
+        if (block := self._wrapper.atomic_blocks[-1]) is not self._innermost[0]:
+            self._innermost = block, self._writes
+        try:
+            result = execute(sql, parameters, many, context)
+        except Exception:
+            if self._wrapper.savepoint_ids[-1:] == [None]:
+                # The ORM uses a block without a savepoint for a call with several statements, such as `bulk_create`.
+                # The application knows that this call has failed, and does not expect any of its writes to remain.
+                self._writes = self._innermost[1]
+            raise
         if self._open and has_written(sql, context["cursor"]):
             self._writes += 1
         return result
@@ -91,11 +107,12 @@ class SilentRollbackWatch:
     def _request_rollback(self, rollback: bool) -> None:  # as Django's
         self._set_rollback(rollback)
         self._is_requested = rollback
+        self._is_handled = rollback and sys.exception() is not None and not self._is_body_running()
         self._note_action()
 
     def _create_savepoint(self) -> str:
         sid: str = self._create()
-        self._open[sid] = _Progress(self._writes, len(self._pending), self._actions)
+        self._open[sid] = _Progress(self._writes, self._driver.count_queued(), self._actions)
         return sid
 
     def _release_savepoint(self, sid: str) -> None:
@@ -103,16 +120,17 @@ class SilentRollbackWatch:
         self._release(sid)
 
     def _roll_back_savepoint(self, sid: str) -> None:
-        pending, caller = len(self._pending), sys._getframe(1)  # noqa: SLF001
+        queued, caller = self._driver.count_queued(), sys._getframe(1)  # noqa: SLF001
         self._roll_back(sid)
-        is_requested, self._is_requested = self._is_requested, False
+        is_requested, is_handled = self._is_requested, self._is_handled
+        self._is_requested = self._is_handled = False
         # Django never clears the error, which would then be blamed for a later, unrelated rollback.
         error, self._wrapper.rollback_exc = self._wrapper.rollback_exc, None
         if (entered := self._open.get(sid)) is None:
             return
-        has_lost_work = self._writes > entered.writes or pending > entered.pending
+        has_lost_work = self._writes > entered.writes or queued > entered.queued
         self._writes = entered.writes
-        if not _is_normal_exit(caller):
+        if is_handled or not _is_normal_exit(caller):
             return
         if self._actions > entered.actions and not self._is_body_running():
             self.has_discarded_function, self.error = True, error

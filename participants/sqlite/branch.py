@@ -96,6 +96,7 @@ class SqliteBranch:
         "has_set_sequence",
         "is_shared",
         "mutex",
+        "published",
         "statement",
     )
 
@@ -119,6 +120,8 @@ class SqliteBranch:
         self.mutex = threading.RLock()
         self.is_shared = False
         """Whether statements must hold `mutex`. An async Django function and its ORM queries run in two threads."""
+        self.published = 0
+        """How many events the operation has published, including those that were rolled back."""
         self._watchdog = watchdog
         self._savepoints: Savepoints | None = None
         self.statement: _Statement = ("", ())
@@ -205,6 +208,7 @@ class SqliteBranch:
         after_s: the minimum delay before delivery, in seconds or as a `timedelta`. A negative delay counts as zero.
         """
         self.execute(PUBLISH, published(topic, key, data, after_s))
+        self.published += 1
 
     def transaction(self) -> AbstractContextManager[None]:
         """Sets a savepoint. If the block raises, its statements and events are rolled back; the branch continues."""

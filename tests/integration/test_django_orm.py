@@ -29,6 +29,7 @@ from outlast import Saga, SyncClient, outside_branch
 from outlast.cluster.local.ports import free_ports
 from outlast.coordinator.protocol.messages import Abort, Acked, Commit, Do, Done, Prepare, Prepared, Refused, Undo
 from outlast.participants.calls.running import recorded_alarms
+from outlast.participants.django.publishing import publish
 from outlast.participants.django.service import Service
 from outlast.participants.manager import Envelope, Stamp
 from outlast.participants.mariadb.dsn import Address
@@ -1399,6 +1400,30 @@ async def test_a_decorators_own_atomic_block_does_not_hide_a_rollback(box, decor
 
 
 @on("postgres", "sqlite")
+async def test_a_decorator_can_handle_an_error_inside_its_block(box):
+    def with_fallback(function):
+        @functools.wraps(function)
+        def wrapper(branch):
+            with transaction.atomic(box.alias):
+                try:
+                    return function(branch)
+                except IntegrityError:
+                    transaction.set_rollback(True, box.alias)
+            return box.tickets.create(show_id=1, order="fallback").order
+
+        return wrapper
+
+    @with_fallback
+    def book(branch) -> str | None:
+        for _ in range(2):
+            box.tickets.create(show_id=1, order="a")
+
+    with recorded_alarms() as reported:
+        assert isinstance(await box.step(book), Done)
+    assert (box.orders(), reported) == (["fallback"], [])
+
+
+@on("postgres", "sqlite")
 async def test_a_decorator_can_roll_back_its_own_work_and_retry_the_function(box):
     orders = ["first", "second"]
 
@@ -1430,6 +1455,8 @@ async def test_a_decorator_can_roll_back_its_own_work_and_retry_the_function(box
     [
         ("loses a row", ["a"], True),
         ("loses a hook", ["a"], True),
+        ("loses an event", ["a"], True),
+        ("fails within one call", ["a"], False),
         ("has nothing to lose", ["a"], False),
         ("asks for the rollback", ["a"], False),
         ("rolls back the enclosing block", ["a"], False),
@@ -1444,9 +1471,13 @@ async def test_an_error_caught_inside_a_block_causes_an_alarm_if_work_is_lost(bo
                 box.tickets.filter(order="none").update(show_id=2)
                 if how == "loses a hook":
                     transaction.on_commit(lambda: None, box.alias)
-                elif how != "has nothing to lose":
+                elif how == "loses an event":
+                    publish("booked", "b", {}, using=box.alias)
+                elif how not in ("has nothing to lose", "fails within one call"):
                     box.tickets.create(show_id=1, order="b")
                 try:
+                    if how == "fails within one call":
+                        box.tickets.bulk_create([shop().Ticket(show_id=1, order=each) for each in "ba"], batch_size=1)
                     with transaction.atomic(box.alias) if how == "uses another block" else contextlib.nullcontext():
                         box.tickets.create(show_id=1, order="a")
                 except IntegrityError:

@@ -32,6 +32,8 @@ def texts(expression, names):
     match expression:
         case ast.Constant(value=str(text)) | ast.JoinedStr(values=[ast.Constant(value=str(text)), *_]):
             yield text
+        case ast.JoinedStr(values=[ast.FormattedValue(value=ast.Name(id=name)), *_]) if name.isupper():
+            yield from names.get(name, ())
         case ast.JoinedStr():
             return
         case ast.IfExp(body=one, orelse=other):

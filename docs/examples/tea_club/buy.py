@@ -7,17 +7,18 @@ from club import approve, begin, mail
 from shares import NODES
 
 from outlast import Saga, SyncClient
+from outlast.coordinator.client import Step
 
 OPENS = datetime(2026, 1, 31, 12, tzinfo=UTC)
 
 sku, quantity = sys.argv[1], int(sys.argv[2])
 plan = Saga(retry_errors=True)
 bill = plan.step(begin.call(cents=450 * quantity)).result
-plan.step(approve.call(share=bill.share), name="approval", timeout_s=3 * 86_400)
+ready: list[Step] = [plan.step(approve.call(share=bill.share), name="approval", timeout_s=3 * 86_400)]
 left_s = (OPENS - datetime.now(UTC)).total_seconds()
 if left_s > 0:
-    plan.wait(left_s)
-plan.step("shares", {"members": bill.members, "share": bill.share})
+    ready.append(plan.wait(left_s, after=()))  # starts now, instead of after the approval
+plan.step("shares", {"members": bill.members, "share": bill.share}, after=ready)
 plan.step("inventory", {"op": "reserve", "sku": sku, "quantity": quantity})
 letter = plan.retry(mail.call(name="bob"), name="mail")
 with SyncClient(NODES) as client:
