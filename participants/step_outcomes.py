@@ -5,13 +5,14 @@ If the step is then refused, its compensation runs. Only a pivot may lack a comp
 """
 
 import logging
+from traceback import walk_tb
 
-from outlast.coordinator.protocol.causes import MAY_HAVE_RUN, OPERATION_FAILED
-from outlast.coordinator.protocol.messages import Done, Halt, Refused, Started, StepRequest
-from outlast.coordinator.protocol.record import replace
+from outlast.coordinator.protocol.messages import StepRequest
 
-from .operations import Operations
-from .rules.step import Reaction, StepRecord, StepState, finish
+from .adapters.doubtful_outcomes import lost_response
+from .manager import BranchId
+from .operations import Operations, Refuse, refused
+from .rules.step import Reaction, StepRecord, StepState, finish, uncertain_refusal
 
 _log = logging.getLogger(__name__)
 
@@ -21,34 +22,33 @@ def has_outside_effects(operations: Operations, kind: str, payload: bytes) -> bo
     return operations.undoes_refused(payload) or _is_irreversible_pivot(operations, kind, payload)
 
 
-def finish_operation(
-    operations: Operations,
-    stored: StepRecord,
-    message: StepRequest,
-    outcome: Done | Started | Refused,
-    *,
-    is_retry: bool,
+def finish_refused(
+    operations: Operations, stored: StepRecord, message: StepRequest, refusal: Refuse, *, is_retry: bool
 ) -> Reaction:
-    """Like `finish`, and decides whether a refusal needs compensation. is_retry: an earlier attempt had begun."""
-    if not isinstance(outcome, Refused) or stored.state is not StepState.BEGUN:
+    """Like `finish` for a refusal, and decides whether it needs compensation. is_retry: the step has run before."""
+    outcome = refused(BranchId(message.gid, message.branch), refusal)
+    if stored.state is not StepState.BEGUN:
         return finish(stored, message, outcome)
     if not _is_irreversible_pivot(operations, stored.kind, stored.payload or b"null"):
         # This includes a step whose operation is missing from this version of the program.
         return finish(stored, message, outcome, undo_refused=True)
-    if isinstance(message, Halt):
-        # The saga has timed out, and would be reported as retryable. A new saga could ship a second parcel.
-        reaction = finish(stored, message, replace(outcome, reason=f"{MAY_HAVE_RUN}: {outcome.reason}"))
-    else:
-        reaction = finish(stored, message, outcome)
-    if reaction.record.state is StepState.REFUSED and (is_retry or outcome.reason == OPERATION_FAILED):
+    reaction = finish(stored, message, uncertain_refusal(outcome, message))
+    if reaction.record.state is StepState.REFUSED and (is_retry or not _is_deliberate(refusal)):
         _log.error(
             "ALARM: saga %s is aborting because its pivot %s did not succeed (%s). The pivot has no compensation, so "
             "check whether any of its attempts had an effect outside the database",
             message.gid,
             message.branch,
-            outcome.reason,
+            refusal.reason,
         )
     return reaction
+
+
+def _is_deliberate(refusal: Refuse) -> bool:
+    """Whether the operation has raised `refusal` itself, and not in place of a timeout or a similar error."""
+    frames = [frame for frame, _ in walk_tb(refusal.__traceback__)]
+    is_own = bool(frames) and not frames[-1].f_globals.get("__name__", "").startswith("outlast.")
+    return is_own and lost_response(refusal) is None
 
 
 def _is_irreversible_pivot(operations: Operations, kind: str, payload: bytes) -> bool:

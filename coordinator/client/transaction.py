@@ -575,7 +575,7 @@ class ApplicationTransaction:
 
     async def _aborted(self, reason: str) -> TransactionAborted | Conflict | OutcomeUnknown:
         """Aborts, and returns the exception to raise. A commit can only come from another block with the same key."""
-        told = await _finish(self._give_up())
+        told = await _finish(self._give_up(needs_outcome=self._may_be_shared))
         if self.result.committed:
             found = self._found
             found.add_note(self._overtaken)
@@ -593,11 +593,13 @@ class ApplicationTransaction:
             self._known = replace(self.result, reason=reason)
         return TransactionAborted(self.result)
 
-    async def _give_up(self) -> bool:
+    async def _give_up(self, *, needs_outcome: bool = False) -> bool:
         """Rolls back the local branches and requests the abort. Returns whether the cluster reported a decision."""
         await self._close()
+        # Without a confirmation, a retry loop with keys cannot continue, so wait as long as its next `begin` would.
+        patience_s = ABORT_PATIENCE_S + (self._patience_s if needs_outcome else 0.0)
         try:
-            self._known = await self._client.abort(self.gid, patience_s=ABORT_PATIENCE_S)
+            self._known = await self._client.abort(self.gid, patience_s=patience_s)
         except ClientError as error:
             _log.warning("the abort request for %s failed; the cluster will abort at the deadline: %s", self.gid, error)
             return False

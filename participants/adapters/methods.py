@@ -74,6 +74,8 @@ class AdapterMethods:
         self.search_skips_approval = has("find_done") and starts == {"do"}
         """`do` appears to leave steps open, but `find_done` appears to complete every step that it finds."""
         self._cleanup_failing_since_s: dict[BranchId, float] = {}
+        self._partly_reversed: dict[BranchId, Any] = {}
+        """What `find_done` had found for each `undo` or `abort` that has not succeeded yet."""
 
     def report_mistakes(self) -> None:
         """Logs the mistakes that can be seen without calling a method."""
@@ -131,10 +133,19 @@ class AdapterMethods:
                     key.gid,
                 )
             await self.end(name, key, payload, unsent)
-        elif (done := await (self.find_settled if interrupted else self.find)(key, payload)) is not None:
+            return
+        if payload is not None and key in self._partly_reversed:
+            # The failed attempt may have hidden the work from the search, as by cancelling a booking before its refund.
+            found = await self.find(key, payload)
+            done = found if proves_work(found) else self._partly_reversed[key]
+        else:
+            done = await (self.find_settled if interrupted else self.find)(key, payload)
+        if done is not None:
             if name == "undo":  # `abort` must expect to be called when there is no work
                 self.alarms.check_found(key, done)
+            self._partly_reversed[key] = done
             await self.end(name, key, payload, done)
+        self._partly_reversed.pop(key, None)
 
     async def clean_up(self, key: BranchId, payload: Any) -> None:
         """Reverses a failed or interrupted `prepare`, once its transaction has aborted.

@@ -21,12 +21,22 @@ from outlast.coordinator.protocol.messages import (
 )
 
 from ..calls import started
+from ..calls.returned_values import unstarted_coroutines_in
 from ..failed_operations import compensating, remember
 from ..manager import BranchId
 from ..operations import Refuse, outcome_of, refused
 from ..records.branch_tables import Records
 from ..rules.branch import Horizon
-from ..rules.step import HALTED_REASON, Reaction, StepRecord, StepState, StepWork, not_undone, to_undo
+from ..rules.step import (
+    HALTED_REASON,
+    Reaction,
+    StepRecord,
+    StepState,
+    StepWork,
+    not_undone,
+    to_undo,
+    uncertain_refusal,
+)
 from ..rules.step import finish as finish_step
 from ..rules.step import receive as receive_step
 from ..timeouts import WorkLimit
@@ -41,11 +51,13 @@ class _Attempt(NamedTuple):
     """How one attempt to run a step has ended.
 
     needs_undo: the step is refused, but may have had effects. unsent: its result, if that is not JSON.
+    may_have_run: a pivot is refused, but an interrupted call may have done its work.
     """
 
     outcome: Done | Started | Refused | Pending
     needs_undo: bool = False
     unsent: Any = None
+    may_have_run: bool = False
 
 
 class StepRunner:
@@ -79,6 +91,8 @@ class StepRunner:
                 if again and isinstance(outcome, Refused) and (refusal or outcome.retryable):
                     # An earlier call may have done the step, and this call could not find out.
                     outcome = Pending(gid=key.gid, branch=key.branch, reason=outcome.reason)
+                if attempt.may_have_run and isinstance(outcome, Refused):
+                    outcome = uncertain_refusal(outcome, message)
                 # A refused first call leaves nothing behind, not even the `BEGUN` record.
                 known = before if isinstance(outcome, Refused) else stored
                 reaction = finish_step(known, message, outcome, undo_refused=attempt.needs_undo)
@@ -132,6 +146,8 @@ class StepRunner:
                     # `return` instead of `raise` must not commit a declined payment. An ordinary step is compensated.
                     if isinstance(value, Refuse) and record.kind != "step":
                         raise value
+                    if record.kind != "step":  # an unusable result would count as done
+                        _require_awaited(value)
         except Refuse as refuse:
             return await self._refused(method, key, record, refuse, left_s if again else None)
         except Exception as error:  # noqa: BLE001  # whatever it raises, the step may be done
@@ -171,7 +187,7 @@ class StepRunner:
                 )
             elif left_s is not None:
                 self._methods.alarms.refused_after_interruption(key)
-        return _Attempt(refused(key, refuse))
+        return _Attempt(refused(key, refuse), may_have_run=left_s is not None and not can_search)
 
     def _returned(self, method: str, key: BranchId, record: StepRecord, value: Any) -> _Attempt:
         """Interprets a step's result from `do` or `find_done`."""
@@ -211,6 +227,14 @@ class StepRunner:
             with compensating(key):
                 return _failure_reason(error, key, limit, "the compensation of step")
         return None
+
+
+def _require_awaited(result: Any) -> None:
+    if coroutines := unstarted_coroutines_in(result):
+        name = getattr(coroutines[0], "__qualname__", "a function")
+        for coroutine in coroutines:
+            coroutine.close()
+        raise RuntimeError(f"`do` called {name}() without await, and returned its coroutine, so that call did not run")
 
 
 def _failure_reason(error: Exception, key: BranchId, limit: WorkLimit, what: str) -> str:

@@ -14,21 +14,26 @@ from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple
 
 from ..calls.running import current_call
+from .atomic_decorator import decorated_body
 from .default_atomic import has_written
 from .driver import Driver
 
 _FRAMEWORK: Final = ("django", "contextlib")
 
 
-class _Progress(NamedTuple):
-    """How much had happened when a block was entered.
+class _OpenBlock(NamedTuple):
+    """A block, and how much had happened when it was entered.
 
     actions: the statements and calls of `set_rollback` that came from the function's body.
+    opener: identifies the application's frame that opened the block. Holding the frame would keep its variables alive.
+    is_decorator: the block is a `@transaction.atomic` among the function's decorators.
     """
 
     writes: int
     queued: int
     actions: int
+    opener: int
+    is_decorator: bool
 
 
 class _LostWork(NamedTuple):
@@ -53,11 +58,11 @@ class SilentRollbackWatch:
         self._roll_back, wrapper.savepoint_rollback = wrapper.savepoint_rollback, self._roll_back_savepoint
         self._set_rollback, wrapper.set_rollback = wrapper.set_rollback, self._request_rollback
         wrapper.execute_wrappers.append(self)
-        self._open: dict[str, _Progress] = {}
+        self._open: dict[str, _OpenBlock] = {}
         self._writes = self._actions = 0
         self._is_requested = False
-        self._is_handled = False
-        """The rollback was requested by an `except` clause outside the function, so the error has been handled."""
+        self._handler: int | None = None
+        """Identifies the frame that has requested the rollback, if it did so in an `except` clause."""
         self._innermost: tuple[object, int] = None, 0
         """The block of the latest statement, and the number of writes before its first statement."""
         self.has_discarded_function = False
@@ -104,15 +109,31 @@ class SilentRollbackWatch:
     def _is_body_running(self) -> bool:
         return self._body is not None and any(frame.f_code is self._body for frame in _frames(sys._getframe(1)))  # noqa: SLF001
 
+    def _is_own_decorator(self, start: FrameType) -> bool:
+        """Whether the block that is being entered comes from `@transaction.atomic` on the function itself."""
+        if self._body is None:
+            return False
+        frame = next(each for each in _frames(start) if _package_of(each) != "django")
+        decorated = frame.f_locals.get("func") if _package_of(frame) == "contextlib" else None
+        return decorated is not None and decorated_body(decorated, is_decorated=True) is self._body
+
     def _request_rollback(self, rollback: bool) -> None:  # as Django's
         self._set_rollback(rollback)
         self._is_requested = rollback
-        self._is_handled = rollback and sys.exception() is not None and not self._is_body_running()
+        is_handling = rollback and sys.exception() is not None
+        self._handler = id(_application_frame(sys._getframe(1))) if is_handling else None  # noqa: SLF001
         self._note_action()
 
     def _create_savepoint(self) -> str:
         sid: str = self._create()
-        self._open[sid] = _Progress(self._writes, self._driver.count_queued(), self._actions)
+        caller = sys._getframe(1)  # noqa: SLF001
+        self._open[sid] = _OpenBlock(
+            self._writes,
+            self._driver.count_queued(),
+            self._actions,
+            opener=id(_application_frame(caller)),
+            is_decorator=self._is_own_decorator(caller),
+        )
         return sid
 
     def _release_savepoint(self, sid: str) -> None:
@@ -122,20 +143,22 @@ class SilentRollbackWatch:
     def _roll_back_savepoint(self, sid: str) -> None:
         queued, caller = self._driver.count_queued(), sys._getframe(1)  # noqa: SLF001
         self._roll_back(sid)
-        is_requested, is_handled = self._is_requested, self._is_handled
-        self._is_requested = self._is_handled = False
+        is_requested, handler = self._is_requested, self._handler
+        self._is_requested, self._handler = False, None
         # Django never clears the error, which would then be blamed for a later, unrelated rollback.
         error, self._wrapper.rollback_exc = self._wrapper.rollback_exc, None
         if (entered := self._open.get(sid)) is None:
             return
         has_lost_work = self._writes > entered.writes or queued > entered.queued
         self._writes = entered.writes
-        if is_handled or not _is_normal_exit(caller):
+        # Code that catches an error inside its own block and asks for the rollback might as well catch it outside.
+        if handler == entered.opener or not _is_normal_exit(caller):
             return
-        if self._actions > entered.actions and not self._is_body_running():
+        if (entered.is_decorator or self._actions > entered.actions) and not self._is_body_running():
             self.has_discarded_function, self.error = True, error
         elif has_lost_work and not is_requested:
-            self._pending.append(_LostWork(_application_site(caller)))
+            frame = _application_frame(caller)
+            self._pending.append(_LostWork(f"{frame.f_code.co_filename}:{frame.f_lineno}"))
 
 
 def _frames(frame: FrameType | None) -> Iterator[FrameType]:
@@ -149,7 +172,9 @@ def _is_normal_exit(frame: FrameType) -> bool:
     return frame.f_code.co_name == "__exit__" and frame.f_locals.get("exc_type", Exception) is None
 
 
-def _application_site(start: FrameType) -> str:
-    outside = (each for each in _frames(start) if each.f_globals.get("__name__", "").split(".")[0] not in _FRAMEWORK)
-    frame = next(outside, start)
-    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+def _application_frame(start: FrameType) -> FrameType:
+    return next((each for each in _frames(start) if _package_of(each) not in _FRAMEWORK), start)
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]

@@ -44,7 +44,7 @@ async def nodes_of_first_cluster(
             message += f", and that URL is not among the nodes of {' or '.join(sorted(others))}"
         raise Unavailable(
             f"{message}; events use only the cluster of the first URL. Start that node, or restart this service with "
-            "the URL of a running node first"
+            "the URL of a running node of the same cluster first"
         )
     # A node may be configured under another URL than the one that its cluster lists, for example behind a proxy.
     unlisted = [each for each in known if each not in (first, url, *found.urls)]

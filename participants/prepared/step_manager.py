@@ -21,11 +21,11 @@ from outlast.coordinator.protocol.messages import Answer, Do, Gid, Pending, Step
 
 from ..failed_operations import compensating
 from ..manager import BranchId, Envelope, KnownSteps, Unavailable
-from ..operations import After, Operations, Refuse, refused
+from ..operations import After, Operations, Refuse
 from ..records.step_tables import ScanPosition, ended_of
 from ..rules.branch import Horizon
 from ..rules.step import Reaction, Sagas, StepRecord, StepState, StepWork, finish, not_undone, receive, to_undo
-from ..step_outcomes import finish_operation, has_outside_effects
+from ..step_outcomes import finish_refused, has_outside_effects
 from .branch_rows import KeyTaken
 from .database import NUMBER_LIMIT
 from .settings import PreparedSettings
@@ -165,7 +165,7 @@ class Steps:
                     del self._done_here[next(iter(self._done_here))]
             return record
         except Refuse as error:
-            reaction = finish_operation(self._operations, stored, message, refused(key, error), is_retry=is_retry)
+            reaction = finish_refused(self._operations, stored, message, error, is_retry=is_retry)
             if isinstance(reaction.answer, Pending):  # after a halt, even a retryable refusal is final
                 raise
         await self._keep(gid, key.branch, stored, reaction.record)

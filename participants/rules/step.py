@@ -55,7 +55,7 @@ from enum import Enum, auto
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from outlast.coordinator.protocol.causes import LOCKED, OPERATION_FAILED, compensation_failed
+from outlast.coordinator.protocol.causes import LOCKED, MAY_HAVE_RUN, OPERATION_FAILED, compensation_failed
 from outlast.coordinator.protocol.messages import (
     Acked,
     Answer,
@@ -270,6 +270,14 @@ def finish(
             return Reaction(record=after, answer=_answer(StepReply.REFUSAL, after, message))
         case Pending():
             return Reaction(record=stored, answer=outcome)
+
+
+def uncertain_refusal(refusal: Refused, message: StepRequest) -> Refused:
+    """Marks the refusal of a pivot that may have left effects which nothing compensates.
+
+    After a `Halt`, the saga would otherwise be reported as a retryable timeout, and the client would run it again.
+    """
+    return replace(refusal, reason=f"{MAY_HAVE_RUN}: {refusal.reason}") if isinstance(message, Halt) else refusal
 
 
 def _may_pass(message: Do, refusal: Refused) -> bool:

@@ -95,6 +95,7 @@ class SqliteBranch:
         "gid",
         "has_set_sequence",
         "is_shared",
+        "missed_locks",
         "mutex",
         "published",
         "statement",
@@ -120,6 +121,8 @@ class SqliteBranch:
         self.mutex = threading.RLock()
         self.is_shared = False
         """Whether statements must hold `mutex`. An async Django function and its ORM queries run in two threads."""
+        self.missed_locks: set[str] = set()
+        """The tables in which the latest call of `lock_shared` or `lock_for_update` met a conflict."""
         self.published = 0
         """How many events the operation has published, including those that were rolled back."""
         self._watchdog = watchdog
@@ -330,7 +333,9 @@ class SqliteBranch:
         text = primary.text(stored if stored is not None else as_stored(self.live_connection(), primary, key))
         if text is None:
             raise ValueError(f"the primary key of {known.name} cannot be NULL")
+        self.missed_locks.add(known.name)
         self._request(RowLock(known.name, primary.name, text), mode)
+        self.missed_locks.remove(known.name)
 
     def _request(self, lock: RowLock, mode: Mode) -> None:
         try:

@@ -15,18 +15,17 @@ from outlast.coordinator.protocol.messages import (
     Done,
     Gid,
     Pending,
-    Refused,
     Started,
     StepRequest,
 )
 
 from ..failed_operations import compensating
 from ..manager import BranchId, Envelope
-from ..operations import After, Operations, Refuse, refused
+from ..operations import After, Operations, Refuse
 from ..records.step_tables import EndedSagas, StepTables
 from ..rules.branch import Horizon, observe
-from ..rules.step import StepRecord, StepState, StepWork, not_undone, receive, to_undo
-from ..step_outcomes import finish_operation
+from ..rules.step import StepRecord, StepState, StepWork, finish, not_undone, receive, to_undo
+from ..step_outcomes import finish_refused
 from .branch import Blocked
 from .work import Worker
 
@@ -71,7 +70,10 @@ class StepRunner:
                 is_retry = envelope.id not in self._untried
                 self._untried.discard(envelope.id)
                 outcome = self._done(envelope.id, reaction.record, payload, refusal)
-                reaction = finish_operation(self._operations, stored, message, outcome, is_retry=is_retry)
+                if isinstance(outcome, Refuse):
+                    reaction = finish_refused(self._operations, stored, message, outcome, is_retry=is_retry)
+                else:
+                    reaction = finish(stored, message, outcome)
             elif reaction.work is StepWork.UNDO:
                 why = refusal or self._undone(envelope.id, stored, message)
                 if why is not None:
@@ -89,7 +91,7 @@ class StepRunner:
 
     def _done(
         self, key: BranchId, record: StepRecord, payload: bytes, refusal: Refuse | None
-    ) -> Done | Started | Refused:
+    ) -> Done | Started | Refuse:
         if refusal is None:
             try:
                 return self._worker.do(key, payload, undoable=record.kind == "step", refusable=record.kind != "retry")
@@ -97,7 +99,7 @@ class StepRunner:
                 raise
             except Refuse as error:
                 refusal = error
-        return refused(key, refusal)
+        return refusal
 
     def _undone(self, key: BranchId, stored: StepRecord, message: StepRequest) -> Refuse | None:
         """Runs the compensation. Returns None on success, and otherwise the refusal."""

@@ -282,6 +282,15 @@ class Worker:
             refusal = Refuse("constraint: a foreign key has no parent")
         if refusal is not None:
             raise refusal
+        if branch.missed_locks:
+            # Not a refusal, because an operation may report a locked row in its result on purpose.
+            _log.warning(
+                "branch %s of %s caught the conflict for a lock on %s, and counts as successful. Any work that it "
+                "skipped because of the conflict is lost: to have it retried, let the exception propagate",
+                branch.branch,
+                branch.gid,
+                ", ".join(sorted(branch.missed_locks)),
+            )
         return cast("_T", value)
 
     def _limit_sql(self, within_s: float) -> None:

@@ -1400,6 +1400,29 @@ async def test_a_decorators_own_atomic_block_does_not_hide_a_rollback(box, decor
 
 
 @on("postgres", "sqlite")
+@pytest.mark.parametrize("has_written", [True, False])
+async def test_a_decorator_beneath_atomic_cannot_discard_the_function_silently(box, has_written):
+    def giving_up(function):
+        @functools.wraps(function)
+        def wrapper(branch):
+            try:
+                function(branch)
+            except ValueError:
+                transaction.set_rollback(True, box.alias)
+
+        return wrapper
+
+    @transaction.atomic(box.alias)
+    @giving_up
+    def book(branch) -> None:
+        if has_written:
+            box.tickets.create(show_id=1, order="a")
+        raise ValueError
+
+    assert (await box.step(Traced(book))).reason.startswith("failed_transaction")
+
+
+@on("postgres", "sqlite")
 async def test_a_decorator_can_handle_an_error_inside_its_block(box):
     def with_fallback(function):
         @functools.wraps(function)

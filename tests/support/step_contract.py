@@ -94,7 +94,7 @@ def register(operations: Operations, books_of: type[Books]) -> None:
         await take(branch, account, -(done or 0))
 
     @operations.operation("ship", undo_refused=True)
-    async def ship(branch: Any, account: str, then: str) -> int:
+    async def ship(branch: Any, account: str, then: str) -> Any:
         """The courier accepts the parcel, but its first response is lost."""
         is_first = branch.idempotency_key not in TRACES
         TRACES.add(branch.idempotency_key)
@@ -104,8 +104,10 @@ def register(operations: Operations, books_of: type[Books]) -> None:
             raise Refuse("no")
         if then == "crash":
             raise ZeroDivisionError
+        if then == "time out":
+            raise Refuse("gave up") from TimeoutError()
         await take(branch, account, 1)
-        return 1
+        return object() if then == "return an object" else 1
 
     @operations.operation("faulty")
     async def faulty(branch: Any, account: str) -> None:
@@ -374,7 +376,13 @@ class StepContract:
 
     @pytest.mark.parametrize(
         ("then", "is_retry", "reason", "is_reported"),
-        [("refuse", False, "no", False), ("refuse", True, "no", True), ("crash", False, "operation_failed", True)],
+        [
+            ("refuse", False, "no", False),
+            ("refuse", True, "no", True),
+            ("crash", False, "operation_failed", True),
+            ("time out", False, "gave up", True),
+            ("return an object", False, "result_not_json", True),
+        ],
     )
     async def test_a_refused_pivot_without_a_compensation_causes_an_alarm_if_it_may_have_had_an_effect(
         self, bench, caplog, then, is_retry, reason, is_reported
@@ -386,7 +394,8 @@ class StepContract:
             assert await attempt() == pending(gid, "no response")
         else:
             TRACES.add(f"{gid}/b")  # so that the first response is not lost
-        assert await attempt() == refused(gid, reason)
+        answer = await attempt()
+        assert (type(answer), answer.reason.partition(":")[0]) == (Refused, reason)
         assert (f"ALARM: saga {gid} is aborting" in caplog.text) is is_reported
 
     async def test_outside_effects_stay_on_record_while_the_operation_is_unknown(self, bench):

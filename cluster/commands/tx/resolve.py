@@ -218,9 +218,10 @@ async def _tell(
     action = "compensation" if is_saga(txn) else arguments.outcome
     told: dict[str, Any] = {"participant": name, "status": None, "state": None, "trouble": None}
     still_owed = f"The nodes will not retry the {action}, so " + (
-        "check whether the step has been compensated, and otherwise compensate it manually"
+        f"stop {name} in case the request is still pending, check whether the step has been compensated, and "
+        "otherwise compensate it manually"
         if is_saga(txn)
-        else f"run this command again once {name} works"
+        else f"run this command again once {name} works. The participant may also retry by itself"
     )
     try:
         async with Caller([url], token=token, ca=ca) as direct:

@@ -197,6 +197,41 @@ async def test_without_a_search_a_pivot_that_refuses_after_an_interrupted_call_r
     assert ("an earlier call was interrupted and may have done the work" in caplog.text) == bool(faults)
 
 
+async def test_without_a_search_a_halted_pivot_that_may_have_run_says_so(opened):
+    async with opened(Blind) as adapter:
+        adapter.faults = [OSError("no response"), Refuse("duplicate")]
+        await adapter.send(Do, kind="pivot")
+        assert (await adapter.send(Halt)).reason == "may_have_run: duplicate"
+
+
+async def test_a_compensation_that_fails_halfway_is_retried_although_it_has_hidden_the_work(opened):
+    class TwoCalls(Searching):
+        indexed, refunded = True, None
+
+        async def undo(self, branch, payload, done):
+            self.charge = None
+            self.respond()
+            self.refunded = done
+
+    async with opened(TwoCalls) as adapter:
+        adapter.faults = [OSError("no response"), OSError("no refund")]
+        await adapter.send(Do)
+        assert isinstance(await adapter.send(Undo), Pending)
+        assert isinstance(await adapter.send(Undo), Acked)
+        assert adapter.refunded == "ch1"
+
+
+@pytest.mark.parametrize("kind", ["pivot", "retry"])
+async def test_a_step_that_returns_an_unawaited_call_does_not_count_as_done(opened, caplog, kind):
+    class Forgetful(Blind):
+        async def do(self, branch, payload):
+            return {"id": super().do(branch, payload)}
+
+    async with opened(Forgetful) as adapter:
+        assert isinstance(await adapter.send(Do, kind=kind), Pending)
+    assert "`do` called Blind.do() without await" in caplog.text
+
+
 async def test_a_search_that_times_out_does_not_restart_the_wait_for_late_work(opened, clock):
     class SlowSearch(Blind):
         async def find_done(self, branch, payload):

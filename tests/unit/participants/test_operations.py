@@ -368,6 +368,7 @@ def only_calls_a_service(branch, done, cents: int) -> None:
         (True, int, refunds_after_success, None),
         (True, None, only_calls_a_service, None),
         (False, None, refunds_blindly, None),
+        (True, Started | None, refunds_blindly, None),
     ],
 )
 def test_a_function_that_would_reverse_a_failed_attempt_causes_a_warning(

@@ -47,6 +47,13 @@ def share(branch: SqliteBranch, account: str, statements: list) -> None:
         branch.execute(statement)
 
 
+@operations.operation("lock_any")
+def lock_any(branch: SqliteBranch, names: list) -> None:
+    for name in names:
+        with suppress(Refuse):
+            branch.lock_for_update("account", name)
+
+
 @operations.operation("half")
 @operations.operation("wholly")
 def half(branch: SqliteBranch, statements: str, read: bool = False) -> None:

@@ -209,6 +209,13 @@ async def test_an_operation_may_take_another_row_instead_of_a_locked_one(bench, 
     assert locked(await bench.prepare(op="open_if_missing", name="dee")), "the advice must not lose the row either"
 
 
+@pytest.mark.parametrize(("names", "is_reported"), [(["dee"], True), (["dee", "ann"], False), (["ann"], False)])
+async def test_a_caught_conflict_for_an_explicit_lock_causes_a_warning(bench, caplog, names, is_reported):
+    await bench.prepare(op="open", name="dee")
+    assert not isinstance(await bench.prepare(op="lock_any", names=names), Refused)
+    assert ("caught the conflict for a lock on account" in caplog.text) is is_reported
+
+
 async def test_an_operation_that_ignores_duplicates_does_not_succeed_on_a_locked_row(bench):
     """Otherwise it would report a row as stored that disappears when the other branch aborts."""
     first = await bench.prepare(op="open", name="dee")
