@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection
 from copy import deepcopy
 from datetime import date, time
 from enum import Enum
-from types import NoneType, UnionType
+from types import UnionType
 from typing import Any, Final
 
 from outlast.coordinator.client.interface import Declaration
@@ -21,7 +21,6 @@ from .calls.missing_branch import FirstParameter
 from .calls.outcomes import Refuse
 from .calls.placement import placement_of
 from .calls.running import OutsideWrites
-from .calls.started import Started
 from .calls.thread_pool import ThreadPool
 from .calls.validate_call import SecondValidation, configuration_of, has_validate_call
 from .calls.wrappers import has_only_decorators_of, hints_of, signature_of
@@ -300,9 +299,8 @@ class RegisteredFunction:
             if converter.hint == bare.hint or (converter.is_plain and bare.is_plain):
                 found.kinds[name] = self.kinds[name]  # the same values, also if a validator has rounded them
         found.required = self.required & found.kinds.keys()
-        # An approval step can succeed without a result, so its compensation cannot rely on `done`.
-        if self.undo_refused and after is not After.CONFIRM and Started not in bare_types(self.returns):
-            warn_if_failure_is_ignored(found.name, function, has_result=self.returns not in (None, NoneType))
+        if self.undo_refused and after is not After.CONFIRM:
+            warn_if_failure_is_ignored(found.name, function, self.returns)
         if has_only_decorators_of(function, self.function):
             # A decorator may supply an omitted argument to both functions. Passing the default would override it here.
             found.own_defaults = {

@@ -32,9 +32,9 @@ def first_try(key: str, tries: float) -> tuple[str, int]:
     return (derived[1], int(derived[2])) if derived and 1 < int(derived[2]) <= tries else (key, 1)
 
 
-def may_outlive_keys(request: Mapping[str, Any], *, rules_out_approval_pivot: bool) -> bool:
+def may_outlive_keys(request: Mapping[str, Any]) -> bool:
     """Whether an attempt of this saga may still be running when the keys of the earlier attempts expire."""
-    if not rules_out_approval_pivot and any(each.get("kind") == "pivot" for each in request["branches"]):
-        return True  # no timeout ends a pivot that is waiting for an approval
+    if any(each.get("kind") == "pivot" for each in request["branches"]):
+        return True  # no timeout ends a pivot that is waiting for an approval, or for its participant
     durations = [each.get(field) for each in (request, *request["branches"]) for field in ("timeout_s", "for_s")]
     return sum(each for each in durations if isinstance(each, int | float)) >= _SHORTEST_RETENTION_S

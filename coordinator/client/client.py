@@ -195,13 +195,7 @@ class Client:
         if tries > 1:
             request = plain_copy(request)  # another task or thread may change a payload between the attempts
         is_saga = request.get("protocol") == _SAGA
-        no_approval = isinstance(branches, Saga) and branches.rules_out_approval_pivot
-        is_long = (
-            may_be_repeated
-            and is_saga
-            and first < tries
-            and may_outlive_keys(request, rules_out_approval_pivot=no_approval)
-        )
+        is_long = may_be_repeated and is_saga and first < tries and may_outlive_keys(request)
         if is_long and (retained := await self._latest_retained(key, range(first, tries + 1), patience_s)):
             given_key, first = key_of_try(key, retained), retained
         begin_until_s = self._until(patience_s)

@@ -189,8 +189,6 @@ class Saga:
         self._branches: list[dict[str, Any]] = []
         self._taken: set[str] = set()
         self._contents = PayloadContents()
-        self.rules_out_approval_pivot = False
-        """The pivot is a typed call, whose return type shows that it does not wait for an approval."""
 
     @overload
     def step(
@@ -242,10 +240,6 @@ class Saga:
         timeout_s: float | None = None,
     ) -> Step:
         """Add the last step that can be refused. It is never compensated: once it completes, the saga commits."""
-        if isinstance(participant, TypedBranch):
-            # By name, because `Started` belongs to the participants' package, which the client does not import.
-            names = {getattr(each, "__name__", None) for each in bare_types(participant.returns.hint)}
-            self.rules_out_approval_pivot = names.isdisjoint({"Started", "Any", "object"})
         return self._add("pivot", name, after, participant=participant, payload=payload, timeout_s=timeout_s)
 
     @overload

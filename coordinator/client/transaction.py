@@ -575,7 +575,10 @@ class ApplicationTransaction:
 
     async def _aborted(self, reason: str) -> TransactionAborted | Conflict | OutcomeUnknown:
         """Aborts, and returns the exception to raise. A commit can only come from another block with the same key."""
-        told = await _finish(self._give_up(needs_outcome=self._may_be_shared))
+        told = await _finish(self._give_up())
+        if not told and self._may_be_shared:
+            # A retry loop with keys cannot continue without the outcome, so wait as long as its next `begin` would.
+            told = await self._request_abort(self._patience_s)
         if self.result.committed:
             found = self._found
             found.add_note(self._overtaken)
@@ -593,11 +596,12 @@ class ApplicationTransaction:
             self._known = replace(self.result, reason=reason)
         return TransactionAborted(self.result)
 
-    async def _give_up(self, *, needs_outcome: bool = False) -> bool:
+    async def _give_up(self) -> bool:
         """Rolls back the local branches and requests the abort. Returns whether the cluster reported a decision."""
         await self._close()
-        # Without a confirmation, a retry loop with keys cannot continue, so wait as long as its next `begin` would.
-        patience_s = ABORT_PATIENCE_S + (self._patience_s if needs_outcome else 0.0)
+        return await self._request_abort(ABORT_PATIENCE_S)
+
+    async def _request_abort(self, patience_s: float) -> bool:
         try:
             self._known = await self._client.abort(self.gid, patience_s=patience_s)
         except ClientError as error:

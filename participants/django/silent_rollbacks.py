@@ -26,6 +26,7 @@ class _OpenBlock(NamedTuple):
 
     actions: the statements and calls of `set_rollback` that came from the function's body.
     opener: identifies the application's frame that opened the block. Holding the frame would keep its variables alive.
+    handled: identifies the exception that was being handled at that time, if any.
     is_decorator: the block is a `@transaction.atomic` among the function's decorators.
     """
 
@@ -33,7 +34,15 @@ class _OpenBlock(NamedTuple):
     queued: int
     actions: int
     opener: int
+    handled: int
     is_decorator: bool
+
+
+class _Caught(NamedTuple):
+    """Identifies an exception, and the frame that has caught it."""
+
+    error: int
+    frame: int
 
 
 class _LostWork(NamedTuple):
@@ -61,8 +70,8 @@ class SilentRollbackWatch:
         self._open: dict[str, _OpenBlock] = {}
         self._writes = self._actions = 0
         self._is_requested = False
-        self._handler: int | None = None
-        """Identifies the frame that has requested the rollback, if it did so in an `except` clause."""
+        self._caught: _Caught | None = None
+        """The exception in whose `except` clause the rollback was requested."""
         self._innermost: tuple[object, int] = None, 0
         """The block of the latest statement, and the number of writes before its first statement."""
         self.has_discarded_function = False
@@ -120,8 +129,8 @@ class SilentRollbackWatch:
     def _request_rollback(self, rollback: bool) -> None:  # as Django's
         self._set_rollback(rollback)
         self._is_requested = rollback
-        is_handling = rollback and sys.exception() is not None
-        self._handler = id(_application_frame(sys._getframe(1))) if is_handling else None  # noqa: SLF001
+        _, error, trace = sys.exc_info()
+        self._caught = _Caught(id(error), id(trace.tb_frame)) if rollback and trace is not None else None
         self._note_action()
 
     def _create_savepoint(self) -> str:
@@ -132,6 +141,7 @@ class SilentRollbackWatch:
             self._driver.count_queued(),
             self._actions,
             opener=id(_application_frame(caller)),
+            handled=id(sys.exception()),
             is_decorator=self._is_own_decorator(caller),
         )
         return sid
@@ -143,8 +153,8 @@ class SilentRollbackWatch:
     def _roll_back_savepoint(self, sid: str) -> None:
         queued, caller = self._driver.count_queued(), sys._getframe(1)  # noqa: SLF001
         self._roll_back(sid)
-        is_requested, handler = self._is_requested, self._handler
-        self._is_requested, self._handler = False, None
+        is_requested, caught = self._is_requested, self._caught
+        self._is_requested, self._caught = False, None
         # Django never clears the error, which would then be blamed for a later, unrelated rollback.
         error, self._wrapper.rollback_exc = self._wrapper.rollback_exc, None
         if (entered := self._open.get(sid)) is None:
@@ -152,7 +162,8 @@ class SilentRollbackWatch:
         has_lost_work = self._writes > entered.writes or queued > entered.queued
         self._writes = entered.writes
         # Code that catches an error inside its own block and asks for the rollback might as well catch it outside.
-        if handler == entered.opener or not _is_normal_exit(caller):
+        is_handled = caught is not None and caught.frame == entered.opener and caught.error != entered.handled
+        if is_handled or not _is_normal_exit(caller):
             return
         if (entered.is_decorator or self._actions > entered.actions) and not self._is_body_running():
             self.has_discarded_function, self.error = True, error

@@ -1423,6 +1423,27 @@ async def test_a_decorator_beneath_atomic_cannot_discard_the_function_silently(b
 
 
 @on("postgres", "sqlite")
+async def test_a_retry_from_an_except_clause_does_not_hide_a_rollback(box):
+    def retrying(function):
+        @functools.wraps(function)
+        def wrapper(branch):
+            try:
+                raise ConnectionError
+            except ConnectionError:
+                with transaction.atomic(box.alias):
+                    function(branch)
+                    transaction.set_rollback(True, box.alias)
+
+        return wrapper
+
+    @retrying
+    def book(branch) -> None:
+        box.tickets.create(show_id=1, order="a")
+
+    assert (await box.step(book)).reason.startswith("failed_transaction")
+
+
+@on("postgres", "sqlite")
 async def test_a_decorator_can_handle_an_error_inside_its_block(box):
     def with_fallback(function):
         @functools.wraps(function)

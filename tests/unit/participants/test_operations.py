@@ -355,6 +355,10 @@ def refunds_after_success(branch, done, cents: int) -> None:
         refunds_blindly(branch, done, cents)
 
 
+def withdraws_request(branch, done, cents: int) -> None:
+    branch.execute("DELETE FROM request WHERE step = ?", (branch.idempotency_key,))
+
+
 def only_calls_a_service(branch, done, cents: int) -> None:
     str(branch.idempotency_key)
 
@@ -368,7 +372,8 @@ def only_calls_a_service(branch, done, cents: int) -> None:
         (True, int, refunds_after_success, None),
         (True, None, only_calls_a_service, None),
         (False, None, refunds_blindly, None),
-        (True, Started | None, refunds_blindly, None),
+        (True, Started | None, refunds_blindly, "check for that row"),
+        (True, Started, withdraws_request, None),
     ],
 )
 def test_a_function_that_would_reverse_a_failed_attempt_causes_a_warning(

@@ -520,6 +520,30 @@ async def test_an_unconfirmed_abort_is_an_unknown_outcome_if_another_process_may
     assert (await client.get(caught.value.gid)).committed
 
 
+async def test_a_block_with_a_key_outlasts_an_outage_and_can_be_cancelled_meanwhile(client, monkeypatch):
+    abort, calls, is_back = client.abort, [], asyncio.Event()
+
+    async def during_outage(gid, **options):
+        calls.append(gid)
+        if calls.count(gid) == 1:
+            raise Unavailable("no node could")
+        await is_back.wait()
+        return await abort(gid, **options)
+
+    async def attempt(key):
+        async with client.transaction(key=key) as tx, tx.enlist("orders", Source(refuses=True)):
+            pass
+
+    monkeypatch.setattr(client, "abort", during_outage)
+    patient, cancelled = asyncio.create_task(attempt("one")), asyncio.create_task(attempt("two"))
+    await eventually(lambda: len(calls) == 4)
+    cancelled.cancel()
+    await eventually(cancelled.cancelled)
+    is_back.set()
+    with pytest.raises(TransactionAborted):
+        await patient
+
+
 @pytest.mark.parametrize(
     ("error", "raised"),
     [(Unavailable("no node"), HookFailed), (OutcomeUnknown("lost"), HookFailed), (KeyError(), None)],

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from outlast import Operations, Started
 from outlast.coordinator.client import (
     Branch,
     Client,
@@ -157,18 +156,11 @@ async def test_a_long_saga_is_found_after_the_keys_of_earlier_attempts_have_expi
     assert (await submit(key=key, tries=5)).gid == third.gid
 
 
-@pytest.mark.parametrize(("returns", "is_long"), [("untyped", True), (Any, True), (Started | None, True), (int, False)])
-async def test_a_saga_counts_as_long_if_its_pivot_may_wait_for_an_approval(client, returns, is_long):
-    def ship(branch): ...
-
+async def test_a_saga_with_a_pivot_counts_as_long_because_an_approval_has_no_time_limit(client):
     plan = Saga()
-    if returns == "untyped":
-        plan.pivot("stock", {})
-    else:
-        ship.__annotations__["return"] = returns
-        plan.pivot(Operations("stock").operation(ship).call())
+    plan.pivot("stock", {})
     second = await client.submit(plan, key="order/try-2")
-    assert ((await client.submit(plan, key="order", tries=3)).gid == second.gid) is is_long
+    assert (await client.submit(plan, key="order", tries=3)).gid == second.gid
 
 
 async def test_a_long_saga_runs_with_a_warning_if_the_nodes_reject_the_search(client, monkeypatch, caplog):
