@@ -12,7 +12,7 @@ from outlast.coordinator.protocol.messages import StepRequest
 from .adapters.doubtful_outcomes import lost_response
 from .manager import BranchId
 from .operations import Operations, Refuse, refused
-from .rules.step import Reaction, StepRecord, StepState, finish, uncertain_refusal
+from .rules.step import Reaction, StepRecord, StepState, finish
 
 _log = logging.getLogger(__name__)
 
@@ -32,8 +32,9 @@ def finish_refused(
     if not _is_irreversible_pivot(operations, stored.kind, stored.payload or b"null"):
         # This includes a step whose operation is missing from this version of the program.
         return finish(stored, message, outcome, undo_refused=True)
-    reaction = finish(stored, message, uncertain_refusal(outcome, message))
-    if reaction.record.state is StepState.REFUSED and (is_retry or not _is_deliberate(refusal)):
+    may_have_run = is_retry or not _is_deliberate(refusal)
+    reaction = finish(stored, message, outcome, may_have_run=may_have_run)
+    if reaction.record.state is StepState.REFUSED and may_have_run:
         _log.error(
             "ALARM: saga %s is aborting because its pivot %s did not succeed (%s). The pivot has no compensation, so "
             "check whether any of its attempts had an effect outside the database",

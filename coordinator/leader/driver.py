@@ -78,7 +78,7 @@ from .metrics import Metrics
 from .open_sagas import OpenSagas
 from .performer import Performer
 from .proposer import Proposer, seal_of
-from .running import Running, RunningTransactions, heard_bytes, unknown
+from .running import Running, RunningTransactions, before_halt, heard_bytes, unknown
 from .sagas import Sagas
 from .sequences import Sequences
 from .stamps import Stamps
@@ -531,6 +531,8 @@ class Driver:
         if before.decision is None and txn.decision is not None:
             self._decided(running)
         if is_saga:
+            if before.closing is None and txn.closing is not None:
+                running.tally = before_halt(running.tally)
             running.tally = unknown(running.tally, txn)
             self._running.weigh(running, heard_bytes(running.tally))
         if type(entry) not in _CHANGE_NOTHING_OWED:

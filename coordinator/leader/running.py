@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from ..protocol.effects import Send
 from ..protocol.entries import Entry
-from ..protocol.messages import Done
+from ..protocol.messages import Done, Refused
 from ..protocol.record import replace
 from ..protocol.registry import SAGA
 from ..protocol.transaction import NOTHING_HEARD, Tally, Transaction, VoteKind
@@ -96,6 +96,20 @@ def unknown(tally: Tally, saga: Transaction) -> Tally:
         silences={name: why for name, why in (tally.silences or {}).items() if name not in over} or None,
     )
     return NOTHING_HEARD if left == NOTHING_HEARD else left
+
+
+def before_halt(tally: Tally) -> Tally:
+    """Drop a refusal of the pivot's `Do` that arrived while `Closing` was being logged.
+
+    The participant repeats it in its answer to `Halt`, and only that answer says whether the pivot may have run. Two
+    refusals would not be repeated, and are kept: that of a started step, and that of a participant without sagas.
+    """
+    votes = {
+        name: vote
+        for name, vote in tally.votes.items()
+        if name in tally.steps or (type(vote) is Refused and vote.reason.startswith("no_steps:"))
+    }
+    return replace(tally, votes=votes)
 
 
 def heard_bytes(tally: Tally) -> int:

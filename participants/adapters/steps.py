@@ -35,7 +35,6 @@ from ..rules.step import (
     StepWork,
     not_undone,
     to_undo,
-    uncertain_refusal,
 )
 from ..rules.step import finish as finish_step
 from ..rules.step import receive as receive_step
@@ -91,11 +90,11 @@ class StepRunner:
                 if again and isinstance(outcome, Refused) and (refusal or outcome.retryable):
                     # An earlier call may have done the step, and this call could not find out.
                     outcome = Pending(gid=key.gid, branch=key.branch, reason=outcome.reason)
-                if attempt.may_have_run and isinstance(outcome, Refused):
-                    outcome = uncertain_refusal(outcome, message)
                 # A refused first call leaves nothing behind, not even the `BEGUN` record.
                 known = before if isinstance(outcome, Refused) else stored
-                reaction = finish_step(known, message, outcome, undo_refused=attempt.needs_undo)
+                reaction = finish_step(
+                    known, message, outcome, undo_refused=attempt.needs_undo, may_have_run=attempt.may_have_run
+                )
             elif reaction.work is StepWork.UNDO and (why := await self._compensate(key, stored, message, unsent)):
                 return not_undone(stored, message, why)
             if reaction.record != stored or not self._file.has_saved(gid.cluster, horizon):

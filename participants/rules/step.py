@@ -82,6 +82,8 @@ UNDONE_REASON: Final = "undone"
 HALTED_REASON: Final = "halted"
 """The reason for refusing a pivot that was not done when the coordinator's `Halt` arrived."""
 
+_UNCERTAIN: Final = f"{MAY_HAVE_RUN}: "
+
 
 class StepState(Enum):
     """The state of a step. The values are stored, and appear in answers."""
@@ -246,13 +248,20 @@ def receive(record: StepRecord, horizon: Horizon, sagas: Sagas, message: StepReq
 
 
 def finish(
-    stored: StepRecord, message: StepRequest, outcome: Done | Started | Refused | Pending, *, undo_refused: bool = False
+    stored: StepRecord,
+    message: StepRequest,
+    outcome: Done | Started | Refused | Pending,
+    *,
+    undo_refused: bool = False,
+    may_have_run: bool = False,
 ) -> Reaction:
     """Returns the reaction to work that has ended with `outcome`.
 
     stored: the record as it is currently stored.
     outcome: `Pending` means that the outcome is unknown, and the work runs again when the message is retried.
     undo_refused: a refusal leaves effects that must be compensated.
+    may_have_run: a refusal may leave effects that nothing compensates. The record says so, because a later `Halt` must
+        report that: otherwise the saga would end as a retryable timeout, and the client would run the pivot again.
     """
     if isinstance(outcome, Refused) and isinstance(message, Do) and _may_pass(message, outcome):
         outcome = Pending(gid=outcome.gid, branch=outcome.branch, reason=outcome.reason)
@@ -266,18 +275,10 @@ def finish(
         case Refused() if undo_refused:
             return Reaction(record=replace(begun, state=_REFUSING, reason=outcome.reason))
         case Refused():
-            after = _ended(begun, _REFUSED, outcome.reason)
+            after = _ended(begun, _REFUSED, _UNCERTAIN + outcome.reason if may_have_run else outcome.reason)
             return Reaction(record=after, answer=_answer(StepReply.REFUSAL, after, message))
         case Pending():
             return Reaction(record=stored, answer=outcome)
-
-
-def uncertain_refusal(refusal: Refused, message: StepRequest) -> Refused:
-    """Marks the refusal of a pivot that may have left effects which nothing compensates.
-
-    After a `Halt`, the saga would otherwise be reported as a retryable timeout, and the client would run it again.
-    """
-    return replace(refusal, reason=f"{MAY_HAVE_RUN}: {refusal.reason}") if isinstance(message, Halt) else refusal
 
 
 def _may_pass(message: Do, refusal: Refused) -> bool:
@@ -327,6 +328,10 @@ def _answer(reply: StepReply, record: StepRecord, message: StepRequest) -> Answe
         case StepReply.STARTED:
             return Started(gid=gid, branch=branch)
         case StepReply.REFUSAL:
-            return Refused(gid=gid, branch=branch, reason=record.reason or UNDONE_REASON)
+            reason = record.reason or UNDONE_REASON
+            # A refused `Do` is never retryable, and programs compare its reason with the one that the pivot has raised.
+            return Refused(
+                gid=gid, branch=branch, reason=reason.removeprefix(_UNCERTAIN) if type(message) is Do else reason
+            )
         case StepReply.ACK:
             return Acked(gid=gid, branch=branch)

@@ -397,6 +397,10 @@ class StepContract:
         answer = await attempt()
         assert (type(answer), answer.reason.partition(":")[0]) == (Refused, reason)
         assert (f"ALARM: saga {gid} is aborting" in caplog.text) is is_reported
+        # The saga may time out before that answer arrives.
+        await bench.restart()
+        halted = await send(bench, Halt(gid=gid, branch="b"))
+        assert halted.reason == (f"may_have_run: {answer.reason}" if is_reported else answer.reason)
 
     async def test_outside_effects_stay_on_record_while_the_operation_is_unknown(self, bench):
         TRACES.clear()

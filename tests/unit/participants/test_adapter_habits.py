@@ -204,6 +204,14 @@ async def test_without_a_search_a_halted_pivot_that_may_have_run_says_so(opened)
         assert (await adapter.send(Halt)).reason == "may_have_run: duplicate"
 
 
+async def test_a_halt_says_that_a_pivot_may_have_run_even_if_the_pivot_was_refused_before(opened):
+    async with opened(Blind) as adapter:
+        adapter.faults = [OSError("no response"), Refuse("duplicate")]
+        await adapter.send(Do, kind="pivot")
+        assert (await adapter.send(Do, kind="pivot")).reason == "duplicate"
+        assert (await adapter.send(Halt)).reason == "may_have_run: duplicate"
+
+
 async def test_a_compensation_that_fails_halfway_is_retried_although_it_has_hidden_the_work(opened):
     class TwoCalls(Searching):
         indexed, refunded = True, None

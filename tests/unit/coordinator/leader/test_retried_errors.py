@@ -1,6 +1,7 @@
 """Sagas that retry a step until its bug is fixed (`Saga(retry_errors=True)`), on a real node and a real database."""
 
 import asyncio
+import threading
 import time
 from collections import Counter
 from contextlib import closing
@@ -112,6 +113,36 @@ async def test_a_saga_whose_pivot_may_have_had_an_effect_is_not_resubmitted(till
         expire(till.node, key.partition("/")[0])
         txn = await submitted
     assert (txn.reason, txn.retryable, keys) == ("till refused: may_have_run: no_response", False, {key})
+
+
+@pytest.mark.parametrize("is_logged", [True, False], ids=["after_the_timeout", "while_the_timeout_is_logged"])
+async def test_a_pivot_that_fails_as_its_saga_times_out_is_not_resubmitted(till, monkeypatch, is_logged):
+    keys, may_fail, held = set(), threading.Event(), []
+
+    @till.operations.operation("ship", undo_refused=True)
+    def ship(branch) -> None:
+        keys.add(branch.idempotency_key)
+        may_fail.wait(60)
+        raise ValueError("the courier's response is cut off")
+
+    await till.restart()
+    plan, driver = Saga(), till.node.node.driver
+    plan.pivot("till", {"op": "ship"})
+    async with Client([till.node.url], patience_s=60) as client:
+        submitted = asyncio.create_task(client.submit(plan, key="order", tries=2, timeout_s=3600))
+        (key,) = await eventually(lambda: keys)
+        gid = key.partition("/")[0]
+        with monkeypatch.context() as patched:
+            if not is_logged:
+                patched.setattr(driver.group_commit, "propose_unawaited", lambda *arguments: held.append(arguments))
+            expire(till.node, gid)
+            await eventually(lambda: held or driver._running.get(gid).txn.closing)
+            may_fail.set()
+            await eventually(lambda: is_logged or driver.tally(gid).votes)
+        for arguments in held:
+            driver.group_commit.propose_unawaited(*arguments)
+        txn = await submitted
+    assert (txn.reason, txn.retryable, keys) == ("till refused: may_have_run: operation_failed", False, {key})
 
 
 async def test_the_failing_compensation_of_a_refused_step_is_stuck_before_the_deadline(till):
