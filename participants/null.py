@@ -2,6 +2,8 @@
 
 It serves benchmarks of the coordinator, and tests of programs that call participants. It follows every rule of the
 protocol except durability: a restart loses all votes, so never use it for real work.
+
+`EventSink` takes the place of a subscriber that is being removed, and discards its events.
 """
 
 import time
@@ -9,8 +11,21 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from outlast.coordinator.protocol.messages import Answer, Do, Done, Gid, Halt, Prepared, Stamp, StepRequest, Undo
+from outlast.coordinator.protocol.messages import (
+    Answer,
+    Do,
+    Done,
+    Gid,
+    Halt,
+    Pending,
+    Prepared,
+    Stamp,
+    StepRequest,
+    Undo,
+)
 from outlast.coordinator.protocol.record import replace
+from outlast.coordinator.reading.json_text import json_value
+from outlast.coordinator.reading.names import batch_operation
 
 from .manager import BranchId, Envelope, InDoubt, Known, KnownBranch, KnownStep, KnownSteps
 from .records.step_tables import ended_of
@@ -21,6 +36,8 @@ from .rules.step import receive as receive_step
 
 _PRUNED_PER_BATCH: Final = 64
 """The maximum number of records pruned after one batch, so that no batch pays for a long backlog."""
+
+_ONLY_EVENTS: Final = "a null participant with --only-events has replaced this service; start the real service again"
 
 _UNHEARD: Final = BranchRecord()
 _NOTHING_HEARD: Final = Horizon()
@@ -131,6 +148,26 @@ class NullManager:
 
     async def close(self) -> None:
         """Nothing to release."""
+
+
+class EventSink(NullManager):
+    """Discards events. All other requests stay pending, because only the real participant can carry them out."""
+
+    def _answer(self, envelope: Envelope) -> Answer:
+        message = envelope.message
+        if isinstance(message, Do) and _delivers_events(message):
+            return super()._answer(envelope)
+        return Pending(gid=message.gid, branch=message.branch, reason=_ONLY_EVENTS)
+
+
+def _delivers_events(step: Do) -> bool:
+    """Whether the step has the form in which a relay sends an event or a batch. Its branch is named after the topic."""
+    match json_value(step.payload):
+        case {"op": op, "key": str(), "data": _} if op == step.branch:
+            return step.kind == "retry" and not step.after
+        case {"op": op, "events": list()}:
+            return bool(op == batch_operation(step.branch))
+    return False
 
 
 def _prune(kept: deque[BranchId], records: dict[BranchId, Any], is_over: Callable[[BranchId], bool]) -> None:

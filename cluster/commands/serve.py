@@ -70,6 +70,7 @@ _ONLY: Final = {
     "--rehearse": ("sqlite", *_SERVED),
     "--but-for": ("sqlite", *_SERVED),
     "--reload": ("sqlite", *_SERVED),
+    "--only-events": ("null",),
 }
 """The options that apply only to some kinds of participant."""
 
@@ -158,6 +159,11 @@ def participant_arguments(command: argparse.ArgumentParser) -> None:
     )
     command.add_argument(
         "--reload", action="store_true", help="for development: restart whenever a Python file of your project changes"
+    )
+    command.add_argument(
+        "--only-events",
+        action="store_true",
+        help="discard events, but let all other work wait; use this to empty the queue of a removed subscriber",
     )
     command.add_argument("--reloaded", dest="reload", action="store_false", help=argparse.SUPPRESS)
     command.add_argument(

@@ -11,7 +11,7 @@ from outlast.coordinator.reading.files import text_in
 
 from ..manager import ResourceManager
 from ..mariadb.manager import MariaDbManager
-from ..null import NullManager
+from ..null import EventSink, NullManager
 from ..operations import Operations
 from ..postgres.manager import PostgresManager
 from ..prepared.database import Misconfigured
@@ -28,7 +28,7 @@ def chosen_manager(arguments: argparse.Namespace, *, schema_at_every_start: bool
     schema_at_every_start: run the SQL of `init_sql` whenever an SQLite database is opened, not only when it is new.
     """
     if arguments.kind == "null":
-        return NullManager()
+        return EventSink() if getattr(arguments, "only_events", False) else NullManager()
     try:
         if arguments.kind == "sqlite":
             return _sqlite(arguments, schema_at_every_start=schema_at_every_start)
