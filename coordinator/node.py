@@ -93,7 +93,7 @@ class Node:
             token_for=credentials.participant_token,
         )
         questions = self.inquiry.questions
-        self._databases = DatabaseChanges(config.cluster, questions)
+        self._databases = DatabaseChanges()
         self.name_check = self._name_check_type(config, self.ledger, self.driver.leadership, questions, self._databases)
         parts = Parts(
             config=config,

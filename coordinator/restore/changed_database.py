@@ -8,12 +8,12 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from ..ledger.verdicts import Participant
-from ..protocol.messages import Gid
-from .questions import NoAnswer, ParticipantQueries
+from .questions import NoAnswer
 
 _log = logging.getLogger(__name__)
 
@@ -32,33 +32,32 @@ class _Seen(NamedTuple):
 class DatabaseChanges:
     """The database that each participant has last reported to this node. Use it only on the event loop's thread."""
 
-    def __init__(self, cluster: str, questions: ParticipantQueries) -> None:
-        self._cluster = cluster
-        self._questions = questions
+    def __init__(self) -> None:
         self._seen: dict[str, _Seen] = {}
         self._due_at: dict[str, float] = {}
         self._queries: dict[str, asyncio.Task[None]] = {}
 
-    def watch(self, participant: Participant, epoch: int) -> None:
-        """Start a query in the background, if the participant reports its database and has not been asked recently."""
+    def watch(self, participant: Participant, epoch: int, query: Callable[[], Awaitable[dict[str, Any]]]) -> None:
+        """Run `query` in the background, if the participant reports its database and has not been asked recently.
+
+        query: gets a response to `GET /branches`, or raises `NoAnswer`.
+        """
         name, loop = participant.name, asyncio.get_running_loop()
         if name not in self._seen or name in self._queries or loop.time() < self._due_at.get(name, -inf):
             return
 
-        def ended(query: asyncio.Task[None]) -> None:
+        async def compare() -> None:
+            with contextlib.suppress(NoAnswer):  # delivery reports a participant that does not respond
+                self._compare(name, epoch, (await query()).get("database"))
+
+        def ended(task: asyncio.Task[None]) -> None:
             del self._queries[name]
-            if not query.cancelled() and (error := query.exception()) is not None:
+            if not task.cancelled() and (error := task.exception()) is not None:
                 _log.critical("unhandled exception while checking the database of %s", name, exc_info=error)
 
         self._due_at[name] = loop.time() + RECHECK_S
-        self._queries[name] = loop.create_task(self._query(participant, epoch))
+        self._queries[name] = loop.create_task(compare())
         self._queries[name].add_done_callback(ended)
-
-    async def _query(self, participant: Participant, epoch: int) -> None:
-        with contextlib.suppress(NoAnswer):  # delivery reports a participant that does not respond
-            # Any gid will do. Without one, the participant would list all of its branches.
-            body = await self._questions.get(participant, f"/branches?gid={Gid(self._cluster, epoch, 0)}")
-            self._compare(participant.name, epoch, body.get("database"))
 
     def registered(self, name: str) -> None:
         """Ask the participant again at its next transaction, because it may have restarted on another database."""

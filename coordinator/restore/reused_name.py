@@ -12,6 +12,9 @@ Only gids of the current epoch can collide, and the next leader checks again. Bo
 so they also hold for participants that share a database. No gid is issued for a refused transaction, so a new cluster
 stays unused, and reaches the same conclusion after a restart.
 
+The other cluster may also reach the participant's database later, for example through a staging participant with the
+wrong DSN. The periodic query of `changed_database.py` looks for the same traces, and has the check repeated.
+
 A participant that does not respond is used unchecked, because it may be down when a transaction is submitted.
 
 Two clusters that are restored from backups of one generation would also issue the same gids. A restore therefore starts
@@ -23,6 +26,7 @@ import contextlib
 import logging
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from typing import Any, Final
 
@@ -63,6 +67,7 @@ class _Check:
     evidence: the trace of another cluster in its last response.
     is_suspect: a response seems to contain such a trace, but this node has not yet confirmed that it is the leader.
     is_slow: a query has taken longer than `WAIT_S`, so transactions do not wait for further ones.
+    is_repeated: the check had passed, so the other cluster is running now and is not an earlier one.
     """
 
     url: str
@@ -71,6 +76,7 @@ class _Check:
     evidence: str | None = None
     is_suspect: bool = False
     is_slow: bool = False
+    is_repeated: bool = False
     query: asyncio.Task[None] | None = None
     asked_at: float = -inf
 
@@ -142,7 +148,9 @@ class NameCheck:
                 check.is_slow |= check.query in late
         for name, check in checks.items():
             if check.evidence is not None:
-                raise Conflict(f"{self._explain(name, check.evidence)}; nothing was done", code="cluster_name_reused")
+                raise Conflict(
+                    f"{self._explain(name, check.evidence, check)}; nothing was done", code="cluster_name_reused"
+                )
         if any(check.is_suspect for check in checks.values()):
             raise NotLeader("a participant may have been contacted by a newer leader; nothing was done")
 
@@ -152,7 +160,7 @@ class NameCheck:
         if check is None or check.evidence is None:
             return None
         is_current = check.epoch == self._leadership.epoch and check.url == participant.url
-        return self._explain(participant.name, check.evidence) if is_current else None
+        return self._explain(participant.name, check.evidence, check) if is_current else None
 
     def _not_passed(self, names: Iterable[str], epoch: int) -> dict[str, _Check]:
         found = {}
@@ -165,7 +173,7 @@ class NameCheck:
             if not check.passed:
                 found[name] = check
             else:
-                self._databases.watch(participant, epoch)
+                self._databases.watch(participant, epoch, partial(self._look_again, participant, check))
         return found
 
     def _ask(self, participant: Participant, check: _Check) -> None:
@@ -184,11 +192,23 @@ class NameCheck:
         check.query.add_done_callback(ended)
         self._queries.add(check.query)
 
-    async def _query(self, participant: Participant, check: _Check) -> None:
+    async def _records_of_next(self, participant: Participant) -> dict[str, Any]:
+        """Ask the participant about the next gids that this cluster will issue. Raises `NoAnswer`."""
         first = self._next_number()
         gids = "&".join(f"gid={Gid.of_number(self._ledger.cluster, first + each)}" for each in range(_GIDS_ASKED))
+        return await self._questions.get(participant, f"/branches?{gids}")
+
+    async def _look_again(self, participant: Participant, check: _Check) -> dict[str, Any]:
+        """Query a participant that has passed, and repeat its check if it has a trace of another cluster."""
+        body = await self._records_of_next(participant)
+        if check.epoch == self._leadership.epoch and self._evidence(body) is not None:
+            check.passed, check.is_repeated = False, True
+            self._ask(participant, check)
+        return body
+
+    async def _query(self, participant: Participant, check: _Check) -> None:
         try:
-            body = await self._questions.get(participant, f"/branches?{gids}")
+            body = await self._records_of_next(participant)
             evidence = self._evidence(body)
         except NoAnswer as error:
             if not isinstance(error, NoResponse) and error.status not in _TEMPORARY:
@@ -204,7 +224,7 @@ class NameCheck:
                 return  # the next transaction asks again
             evidence = self._evidence(body)
         if evidence is not None and check.evidence is None:
-            _log.error("ALARM: %s", self._explain(participant.name, evidence))
+            _log.error("ALARM: %s", self._explain(participant.name, evidence, check))
         check.passed, check.evidence, check.is_suspect = evidence is None, evidence, False
 
     def _next_number(self) -> int:
@@ -232,15 +252,23 @@ class NameCheck:
                 return f"it knows the transaction {gid}, which this cluster has never begun"
         return None
 
-    def _explain(self, name: str, evidence: str) -> str:
-        remedy = (
-            "That cluster was restored from a backup too: stop it, and restore again with --above-epoch "
-            f"{self._ledger.epoch}"
-            if self._ledger.epoch_base
-            else "If this cluster has lost its data directories, put them back or restore a backup; otherwise give "
-            "this cluster another name"
-        )
+    def _explain(self, name: str, evidence: str, check: _Check) -> str:
+        if check.is_repeated:
+            remedy = (
+                "Keep the other cluster away from this participant and its database, check the recent transactions, "
+                "and then restart this cluster's leader (`outlast help TROUBLESHOOTING`)"
+            )
+        elif self._ledger.epoch_base:
+            remedy = (
+                "That cluster was restored from a backup too: stop it, and restore again with --above-epoch "
+                f"{self._ledger.epoch} (`outlast help BACKUP`)"
+            )
+        else:
+            remedy = (
+                "If this cluster has lost its data directories, put them back or restore a backup; otherwise give "
+                "this cluster another name (`outlast help BACKUP`)"
+            )
         return (
             f"participant {name} has served another cluster named {self._ledger.cluster}: {evidence}. The participant "
-            f"would mistake new transactions for that cluster's. {remedy} (`outlast help BACKUP`)"
+            f"would mistake new transactions for that cluster's. {remedy}"
         )

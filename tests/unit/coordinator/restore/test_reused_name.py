@@ -11,12 +11,13 @@ import pytest
 
 from outlast.coordinator.errors import NotLeader
 from outlast.coordinator.levels import NEWEST
-from outlast.coordinator.protocol.messages import Abort, Prepare, Stamp
+from outlast.coordinator.protocol.messages import Abort, Gid, Prepare, Stamp
 from outlast.coordinator.restore import changed_database, reused_name
 from outlast.participants.manager import Envelope
 from outlast.participants.null import NullManager
 from outlast.participants.operations import Operations
 from outlast.participants.per_branch import PerBranchManager
+from outlast.participants.rules.step import Sagas
 from outlast.participants.server import start
 from outlast.participants.server.resolver import _query_outcome
 from outlast.participants.sqlite import SqliteManager
@@ -192,6 +193,29 @@ async def test_a_participant_that_registers_with_another_database_raises_an_alar
         await node.register("a", url)
         assert await commits(node, "a")
         assert "database_changed_at" not in (await node.call("GET", "/v1/participants/a")).json
+
+
+@pytest.mark.parametrize("protocol", ["2pc", "saga"])
+async def test_another_cluster_that_reaches_the_database_later_is_noticed(protocol, caplog, monkeypatch):
+    monkeypatch.setattr(changed_database, "RECHECK_S", 0.0)
+    manager = InDatabase()
+    async with served(manager) as url, cluster(a=url) as node:
+        for _ in range(20):
+            assert await commits(node, "a", protocol=protocol)
+        assert "ALARM" not in caplog.text
+
+        if protocol == "saga":
+            await manager.open_sagas("test", 1, Sagas(floor=Gid("test", 1, 1_000_000).number))
+        else:
+            await manager.handle([Envelope(Abort(gid="test-1-1000000", branch="a"), Stamp(1, "test-1-1000000"))])
+
+        async def is_rejected():
+            return (await node.submit("a", protocol=protocol)).json.get("code") == REUSED
+
+        await eventually(is_rejected, "the leader rejects the participant")
+        assert caplog.text.count("ALARM: participant a has served another cluster named test") == 1
+        shown = (await node.call("GET", "/v1/participants/a")).json[REUSED]
+        assert "restart this cluster's leader" in shown
 
 
 async def test_an_adapter_that_has_lost_its_record_file_raises_an_alarm(tmp_path, caplog, monkeypatch):
