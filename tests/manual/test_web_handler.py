@@ -32,9 +32,9 @@ def place(monkeypatch: pytest.MonkeyPatch) -> Any:
     [
         (OK, 200, {}),
         (http(200, transaction("abort", reason="inventory refused: out_of_stock")), 409, {}),
-        (problem(422, "idempotency_key_reused"), 409, {}),
-        (problem(503, "unknown", retry_after_s=1), 202, {"Retry-After": "1"}),
-        (http(202, transaction(None)), 202, {"Retry-After": "1"}),
+        (problem(422, "idempotency_key_reused"), 422, {}),
+        (problem(503, "unknown", retry_after_s=1), 503, {"Retry-After": "1"}),
+        (http(202, transaction(None)), 503, {"Retry-After": "1"}),
         (problem(429, "participant_backlog", retry_after_s=60.5), 429, {"Retry-After": "61"}),
         (problem(503, "no_leader", retry_after_s=1), 503, {"Retry-After": "1"}),
     ],

@@ -42,7 +42,10 @@ class Stock(PerBranchManager):
     async def open(self) -> Any:
         for name, value in DURABLE.items():
             if await self.redis.config_get(name) != {name: value}:
-                raise RuntimeError(f"Redis can lose committed steps: set `{name} {value}` in redis.conf")
+                raise RuntimeError(
+                    f"Redis can lose committed steps without `{name} {value}`. If Redis already has data, see "
+                    "`outlast help REDIS_MONGODB` first, because a restart with `appendonly yes` can erase it"
+                )
         return await super().open()
 
     async def do(self, branch: BranchId, payload: Any) -> Any:

@@ -245,5 +245,5 @@ async def test_default_redis_loses_writes_in_a_crash_and_the_recipe_refuses_it(t
         server.kill()
         server.start()
         assert server.client.get("stock:{tea}") is None
-        with pytest.raises(RuntimeError, match="set `appendonly yes`"):
+        with pytest.raises(RuntimeError, match="without `appendonly yes`"):
             await start(recipe("redis")(str(tmp_path / "stock.db"), server.url))
