@@ -187,7 +187,12 @@ def _cutoff(header: CopyHeader) -> str:
 
 
 def _made_at(header: CopyHeader) -> str:
-    return datetime.fromtimestamp(header.made_at / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return timestamp(header.made_at)
+
+
+def timestamp(unix_ms: int) -> str:
+    """A time in the form in which a backup's time is shown."""
+    return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _show(arguments: argparse.Namespace, file: Path, header: CopyHeader, size: int) -> None:
@@ -195,8 +200,9 @@ def _show(arguments: argparse.Namespace, file: Path, header: CopyHeader, size: i
     if arguments.json:
         print_json(shown)
         return
+    when = "as of" if header.certain else "that was recovered at"
     print(
-        f"{file}: a whole copy of the cluster {header.cluster} as of {shown['made_at']}, {size} bytes\n"
+        f"{file}: a whole copy of the cluster {header.cluster} {when} {shown['made_at']}, {size} bytes\n"
         f"  {header.transactions} transactions, {header.undecided} of them undecided; epoch {header.epoch}, "
         f"generation {header.generation}"
     )
@@ -211,6 +217,12 @@ _QUIET_S: Final = 5.0
 _LOST_REGISTRATIONS: Final = (
     "Participants and subscriptions that were added since then are lost, unless you have registered them with the new "
     "cluster"
+)
+
+_EMPTY: Final = (
+    "warning: this backup has no transactions. If it was taken after the nodes had started without their data, this "
+    "restore will not find the old cluster's open sagas. In that case, at once restore a backup from before that start "
+    "(`outlast help BACKUP`)"
 )
 
 _LOST_KEYS: Final = (
@@ -293,6 +305,8 @@ async def _restore(arguments: argparse.Namespace, caller: Caller, header: CopyHe
         flush=True,
     )
     complain(f"{_cutoff(header)}. {_LOST_REGISTRATIONS}", OK)
+    if header.newest is None:
+        complain(_EMPTY, OK)
     complain(_LOST_KEYS, OK)
     complain(_LOST_ANSWERS, OK)
     complain(_REPEATED_EVENTS, OK)

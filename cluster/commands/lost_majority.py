@@ -7,6 +7,7 @@ the same way.
 
 import os
 import re
+import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields, is_dataclass
 from datetime import UTC, datetime
@@ -19,13 +20,14 @@ from outlast.coordinator.ledger.cluster_name import check_cluster_name
 from outlast.coordinator.ledger.ledger import Ledger
 from outlast.coordinator.ledger.record_codec import Newer
 from outlast.coordinator.reading.files import text_in
-from outlast.coordinator.restore.generation import of_folder
+from outlast.coordinator.restore.generation import mark, of_folder
 
 from ..local.process import ProcessTrouble
 from ..replication.log import CannotStart, NeedsNewer
 from ..replication.offline import Offline, has_log, read_committed
 from ..replication.storage.disk import FolderLocked
 from ..replication.voters.voter_status import listed
+from .backup import timestamp
 
 _GENERATION: Final = re.compile(r"^generation *=.*\n", re.MULTILINE)
 _CLUSTER: Final = re.compile(r"^cluster *=.*\n", re.MULTILINE)
@@ -65,6 +67,8 @@ class Remains:
             joining += f"; data of generation {self.generation}"
         if self.log.members and self.log.members != {peer.id for peer in self.config.nodes}:
             joining += f"; its log lists the members {listed(self.log.members)}, unlike its configuration"
+        if (time := self.ledger.time).at:
+            joining += f"; its data ends at {timestamp(time.at + time.ahead)}"
         return (
             f"{self.config.node}: committed up to entry {self.log.committed} of {self.log.last}, epoch "
             f"{self.ledger.epoch}, {len(self.ledger)} transactions, {self.undecided} undecided{joining}"
@@ -229,6 +233,26 @@ def _paths_in(setting: object) -> Iterator[Path]:
     elif is_dataclass(setting):
         for each in fields(setting):
             yield from _paths_in(getattr(setting, each.name))
+
+
+def require_next_generation(config: NodeConfig, aside: Path) -> None:
+    """Keep the node from starting until its `generation` is raised. Raises `ProcessTrouble`.
+
+    A supervisor restarts a node that has exited. Without its data, a single node would form a new, empty cluster.
+    """
+    try:
+        if not config.data.exists():
+            old = aside.stat()
+            config.data.mkdir(mode=stat.S_IMODE(old.st_mode))
+            if os.geteuid() == 0:
+                os.chown(config.data, old.st_uid, old.st_gid)
+        mark(config.data, config.generation + 1)
+    except OSError as error:
+        raise ProcessTrouble(
+            f"the old data is now in {aside}, but {config.data} cannot be prepared for the new cluster: "
+            f"{error.strerror}. Set `generation = {config.generation + 1}` before the node starts, and then restore "
+            "the new backup"
+        ) from error
 
 
 def set_aside(config: NodeConfig, *, in_place: bool = False) -> Path | None:

@@ -24,6 +24,7 @@ from .lost_majority import (
     is_mount_point,
     must_stay,
     note_generation,
+    require_next_generation,
     save_backup,
     set_aside,
 )
@@ -231,19 +232,25 @@ def _recover_one(arguments: argparse.Namespace) -> int:
     save_backup(chosen, file, now_ms=now_ms)
     header, _size = read_backup(file)
     aside = set_aside(config, in_place=in_place)
+    if aside is not None and len(config.nodes) == 1:
+        require_next_generation(config, aside)
     generation = config.generation + 1
     nodes = ", ".join(peer.id for peer in config.nodes)
     clear = "move `log` and any `generation` file out of" if in_place else "rename"
     empty = "without its old data" if in_place else "with an empty data directory"
-    steps = [
-        "Stop the applications that use `enlist`, and stop other clients from retrying their earlier requests",
-        f"In the TOML files of all nodes ({nodes}), and in any master copy, set: generation = {generation}",
+    other_machines = [
         (
             "If a machine is permanently gone, put the address of its replacement in its [[nodes]] entry, or remove "
             "the entry. Every listed node becomes a voter. Keep at least three: a single node cannot add others later"
         ),
         f"On every other machine, stop the node and {clear} its data directory, if it has one; delete nothing",
         f"Start every node {empty}; the new cluster forms once all of them are running",
+    ]
+    steps = [
+        "Stop the applications that use `enlist`, and stop other clients from retrying their earlier requests",
+        f"In the TOML files of all nodes ({nodes}), and in any master copy, set: generation = {generation}",
+        *(other_machines if len(config.nodes) > 1 else ["Start the node"]),
+        "Back up the database of any participant that was written without Outlast's library (`outlast help BACKUP`)",
         "Register every participant with the new cluster, for example by restarting those that use --register",
         f"outlast restore {quote(str(file))} --url {config.me.url}{_credential_options(config)}",
     ]
@@ -256,6 +263,7 @@ def _recover_one(arguments: argparse.Namespace) -> int:
     print("Remaining steps:")
     for number, step in enumerate(steps, start=1):
         print(f"  {number}. {step}")
+    print("Run the last command as the current user, because nobody else can read the backup.")
     if intact and aside is not None:
         undo = "move the contents of" if in_place else "rename"
         complain(f"to cancel this recovery, skip the steps, {undo} {aside} back, and start the node", OK)

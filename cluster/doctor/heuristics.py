@@ -100,8 +100,9 @@ def _hazards(transactions: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
         where=_where(transactions),
         what=(
             "the data may be inconsistent: a restore aborted or resumed the transaction although a participant was "
-            "excluded or may have deleted its records. That participant may have done or undone its part. A saga "
-            "is also listed if the restore aborted it without knowing whether its last step had been approved"
+            "excluded, or may have lost or deleted its records. That participant may have done or undone its "
+            "part. A saga is also listed if the restore aborted it without knowing whether its last step had been "
+            "approved"
         ),
         todo=(
             "list these transactions with outlast tx list --heuristic. Check and correct the data of each one, and "

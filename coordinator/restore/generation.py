@@ -29,7 +29,7 @@ def claim(config: NodeConfig) -> None:
     found = _found(file)
     if found is None and not any((config.data / "log").glob("*")):
         if config.generation > 1:
-            _write(file, config.generation)
+            mark(config.data, config.generation)
         return
     if (found or 1) != config.generation:
         advice = (
@@ -60,7 +60,9 @@ def _found(file: Path) -> int | None:
     return int(text)
 
 
-def _write(file: Path, generation: int) -> None:
+def mark(data: Path, generation: int) -> None:
+    """Record the generation of a data directory that has no log yet. Raises OSError."""
+    file = data / _FILE
     draft = file.with_suffix(".partial")
     with draft.open("w") as out:
         out.write(f"{generation}\n")

@@ -3,18 +3,22 @@
 import asyncio
 import json
 import random
+import re
 import shutil
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from outlast.cluster.commands.lost_majority import examine, note_generation
 from outlast.cluster.http_client import Unreachable
 from outlast.cluster.lab.proxy import Hold
 from outlast.cluster.local.cluster import LocalCluster
+from outlast.coordinator.config import NodeConfig
 from outlast.participants.shop import audit
 from tests import ROOT
 from tests.support.event_processes import SOURCE, Databases, EventProcesses
@@ -299,5 +303,30 @@ async def test_a_single_node_with_a_damaged_log_is_recovered(tmp_path: Path) -> 
         assert answers[0].body == {"outcome": "committed"}
         assert answers[1].code == "forgotten"
         assert await buy() not in (kept, lost)
+    finally:
+        await outlast("down", *data)
+
+
+async def test_a_recovered_single_node_does_not_start_as_an_empty_cluster(tmp_path: Path) -> None:
+    """A supervisor may restart the node before the operator has raised its generation."""
+    data, config = ("--data", tmp_path, "--json"), tmp_path / "n1" / "node.toml"
+    await outlast("up", "--nodes", 1, "--detach", *data)
+    try:
+        log = tmp_path / "n1" / "data" / "log" / "commands.log"
+        damage_at = log.stat().st_size + 8
+        for name in ("a", "b"):
+            await outlast("participants", "register", name, "http://127.0.0.1:1", *data)
+        await outlast("kill", "n1", *data)
+        content = bytearray(log.read_bytes())
+        content[damage_at] ^= 1
+        log.write_bytes(content)
+        (ends_at,) = re.findall(r"its data ends at (\S+)", examine(NodeConfig.load(config)).describe())
+        assert abs(datetime.fromisoformat(ends_at) - datetime.now(UTC)) < timedelta(hours=1)
+        recovered = await outlast("recover", "--force", "--config", config, "--json")
+        assert not any("other machine" in step for step in recovered["steps"])
+
+        assert "set `generation = 2`" in await outlast("start", "n1", *data, status=1)
+        note_generation(config, 2)
+        await outlast("start", "n1", *data)
     finally:
         await outlast("down", *data)

@@ -320,6 +320,7 @@ async def test_recovery_from_the_configuration_of_one_node(
     assert (tmp_path / "data.generation-1" / "log").is_dir()
     (copy,) = (name for name in os.listdir(tmp_path) if name.startswith("recovered-"))
     assert main(["backup", "--verify", str(tmp_path / copy)]) == 0
+    assert "that was recovered at" in capsys.readouterr().out
     assert await asyncio.to_thread(main, words) == 1
     assert "nothing to recover from" in capsys.readouterr().err
 

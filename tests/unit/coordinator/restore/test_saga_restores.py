@@ -364,6 +364,24 @@ def test_a_saga_is_a_hazard_if_an_excluded_participant_may_have_compensated_its_
     assert caught_up(copy, found, header).decision is decision
 
 
+@pytest.mark.parametrize("is_in_backup", [True, False])
+@pytest.mark.parametrize(
+    ("debit", "hazard"),
+    [(Said(), True), (Said(steps=(RecordedStep(name="debit", state="done"),)), False), (Said(saga_ended=True), False)],
+)
+def test_a_saga_is_a_hazard_if_a_participant_has_lost_a_step(is_in_backup, debit, hazard):
+    header = Header(epoch=1, at=100)
+    plans = (
+        BranchPlan(name="debit", participant="debit", payload=b"1", kind=STEP),
+        BranchPlan(name="credit", participant="credit", payload=b"1", kind=STEP, after=("debit",)),
+    )
+    copy = RULES.evolve(None, Begun(gid=GID, protocol="saga", branches=plans, timeout_ms=1000), header)
+    if is_in_backup:
+        copy = RULES.evolve(copy, Progressed(gid=GID, votes=(BranchVote(branch="debit", vote=VoteKind.DONE),)), header)
+    credit = Said() if is_in_backup else Said(steps=(RecordedStep(name="credit", state="done"),))
+    assert decide_saga(copy, {"debit": debit, "credit": credit}, frozenset()).hazard is hazard
+
+
 def test_a_completed_step_counts_as_done_in_a_saga_from_the_backup():
     plans = [BranchPlan(name=name, participant=name, payload=b"1", kind=STEP, after=after) for name, after in (
         ("a", ()), ("b", ("a",)), ("c", ("b",)), ("d", ("c",))
