@@ -183,7 +183,8 @@ async def look(where: str, dsn: str) -> PostgresFacts:
     finally:
         connection.terminate()
     if dialer.has_several_hosts:
-        facts.has_several_hosts, facts.divergence = True, (await dialer.survey()).divergence
+        survey = await dialer.survey()
+        facts.has_several_hosts, facts.divergence = True, survey.divergence or survey.separate_primaries
     return facts
 
 

@@ -163,7 +163,8 @@ async def _warn_of_replicas(session: Session, left_alone: frozenset[str]) -> Non
     rows = await _definitions(
         session,
         "SELECT table_name FROM information_schema.tables AS t WHERE table_schema = DATABASE() AND engine IS NOT NULL"
-        " AND table_type = 'BASE TABLE' AND NOT EXISTS (SELECT 1 FROM information_schema.columns AS c"
+        " AND table_type IN ('BASE TABLE', 'SYSTEM VERSIONED')"
+        " AND NOT EXISTS (SELECT 1 FROM information_schema.columns AS c"
         " WHERE c.table_schema = t.table_schema AND c.table_name = t.table_name AND c.column_key = 'PRI')"
         " ORDER BY table_name",
     )
@@ -263,7 +264,7 @@ async def unfit_tables(session: Session, left_alone: frozenset[str]) -> str | No
     rows = await _definitions(
         session,
         "SELECT table_name, engine FROM information_schema.tables WHERE table_schema = DATABASE()"
-        " AND table_type = 'BASE TABLE' AND engine <> 'InnoDB' ORDER BY table_name",
+        " AND table_type IN ('BASE TABLE', 'SYSTEM VERSIONED') AND engine <> 'InnoDB' ORDER BY table_name",
     )
     wrong = [(str(name), str(engine)) for name, engine in rows if str(name) not in left_alone]
     if not wrong:
@@ -286,16 +287,25 @@ class Fitness:
         """Records that the server has just passed the checks."""
         self._due_s = time.monotonic() + self._every_s
 
+    @property
+    def is_due(self) -> bool:
+        """Whether `look` would query the server."""
+        return time.monotonic() >= self._due_s
+
     async def look(self, session: Session) -> None:
         """Runs the checks if they are due. Raises the driver's errors."""
-        if time.monotonic() < self._due_s:
+        if not self.is_due:
             return
         self._due_s = time.monotonic() + self._every_s
         tables = await unfit_tables(session, self._left_alone)
         lazy = None if self._accept_unsafe else await forgets_in_a_crash(session)
         for wrong in (tables, lazy):
             if wrong is not None and self._unfit is None:
-                _log.error("ALARM: all branches are refused until this is fixed: %s", wrong)
+                _log.error(
+                    "ALARM: operations are refused, and application-managed transactions are unsafe, until this is "
+                    "fixed: %s",
+                    wrong,
+                )
         if self._unfit is not None and tables is None and lazy is None:
             _log.info("the server passes its checks again, so branches are no longer refused")
         self._unfit = None

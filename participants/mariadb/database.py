@@ -211,6 +211,10 @@ class MariaDbDatabase(PreparedDatabase):
 
     async def prepared(self) -> Sequence[InDoubt]:
         """The prepared branches of this database, oldest first."""
+        if self._fitness.is_due:
+            # A participant that serves only application-managed transactions runs no work, but lists its branches.
+            async with self.connections.borrow("could not check the server", Rank.LISTING) as session:
+                await self._fitness.look(session)
         since = self._kept.since(await self._ours())
         found = [InDoubt(gid=key.gid, branch=key.branch, prepared_at=at) for key, at in since.items()]
         return sorted(found, key=lambda each: (each.prepared_at, each.gid, each.branch))

@@ -122,6 +122,11 @@ class Replicas:
         names = [f"{each.semi_sync_source}_enabled" for each in (MARIADB, MYSQL)]
         rows = await session.rows("SHOW GLOBAL VARIABLES WHERE Variable_name IN %s", (("log_bin", *names),))
         enabled = {str(name) for name, value in rows if str(value) == "ON"}
+        if self.are_waited_for and enabled.isdisjoint(names):
+            _log.warning(
+                "semi-synchronous replication is no longer enabled, so a failover can lose prepared and committed "
+                "branches. If the server has restarted, set the variables in its option file too"
+            )
         self._has_binary_log, self.are_waited_for = "log_bin" in enabled, not enabled.isdisjoint(names)
         self._were_ever_waited_for |= self.are_waited_for
         # A fallback is reported at once, because an operator may be about to fail over.

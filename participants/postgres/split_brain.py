@@ -8,6 +8,7 @@ import asyncio
 import logging
 from typing import Final
 
+from .checks import CHOOSE_A_PRIMARY
 from .dial import Dialer
 
 _log = logging.getLogger(__name__)
@@ -26,6 +27,7 @@ class SplitBrainWatch:
         self._checks_without_conflict = 0
         self._checks_with_promotion = 0
         self._has_reported_divergence = False
+        self._checks_with_separate_primaries = 0
 
     async def run(self) -> None:
         """Checks periodically, until it is cancelled."""
@@ -54,6 +56,7 @@ class SplitBrainWatch:
                 dialer.disconnect_older_than(timeline)
         if not promoted:
             self._report_former_primary(survey.divergence)
+        self._report_separate_primaries(None if survey.divergence else survey.separate_primaries)
 
     def _pause(self, why: str) -> None:
         if self._dialer.paused_because is None:
@@ -74,3 +77,13 @@ class SplitBrainWatch:
                 divergence,
             )
         self._has_reported_divergence = divergence is not None
+
+    def _report_separate_primaries(self, conflict: str | None) -> None:
+        """Waits for several checks, because one server looks like two if it restarts during a survey."""
+        self._checks_with_separate_primaries = self._checks_with_separate_primaries + 1 if conflict else 0
+        if self._checks_with_separate_primaries == _CHECKS_IN_A_ROW:
+            _log.error(
+                "ALARM: %s. This participant may switch between them, and so split its commits. To fix this, %s",
+                conflict,
+                CHOOSE_A_PRIMARY,
+            )

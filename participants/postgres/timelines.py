@@ -4,10 +4,14 @@ After a failover, the old primary may start again, for example because its machi
 that was committed since the promotion. Each promotion starts a timeline with a higher number, so two writable servers
 with the same system identifier and different timelines have diverged. The higher timeline is not always the right one:
 it may belong to a standby that was promoted for a drill. Only an operator can choose between the two.
+
+Two writable servers may also be on the same timeline, or be unrelated: two standbys were promoted, or one host has a
+restored dump. Their start times tell them from one server that the DSN names twice.
 """
 
 import logging
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Any, NamedTuple
 
 import asyncpg
@@ -18,16 +22,23 @@ _log = logging.getLogger(__name__)
 
 
 class Timeline(NamedTuple):
-    """The timeline that a primary writes to. `system` is shared by all physical copies of a server."""
+    """The timeline that a primary writes to.
+
+    system: is shared by all physical copies of a server. started_at: when the server's process was started.
+    """
 
     system: int
     number: int
+    started_at: datetime
 
 
 async def timeline_of(connection: Any) -> Timeline | None:
     """Returns the timeline of a primary. Returns None for a standby, or if the server does not reveal it."""
     # The control file shows a new timeline only after the next checkpoint, but the WAL file's name shows it at once.
-    query = "SELECT system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8) FROM pg_control_system()"
+    query = (
+        "SELECT system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8), pg_postmaster_start_time()"
+        " FROM pg_control_system()"
+    )
     # Asking first keeps "permission denied" errors out of the server's log.
     may_ask = (
         "SELECT NOT pg_is_in_recovery() AND bool_and(has_function_privilege(name, 'EXECUTE'))"
@@ -36,11 +47,11 @@ async def timeline_of(connection: Any) -> Timeline | None:
     try:
         if not await connection.fetchval(may_ask):
             return None
-        system, number = await connection.fetchrow(query)
+        system, number, started_at = await connection.fetchrow(query)
     except asyncpg.PostgresError as error:
         _log.debug("the server's timeline cannot be read: %s", error)
         return None
-    return Timeline(system, int(number, 16))
+    return Timeline(system, int(number, 16), started_at)
 
 
 class Survey(NamedTuple):
@@ -65,6 +76,14 @@ class Survey(NamedTuple):
         if not diverged:
             return None
         return f"{' and '.join(diverged)} are copies of one server that have diverged, and each accepts writes"
+
+    @property
+    def separate_primaries(self) -> str | None:
+        """Describes the writable hosts if they are different servers, whatever their timelines."""
+        known = {host: its for host, its in self.primaries.items() if its is not None}
+        if len(set(known.values())) < 2:
+            return None
+        return f"{' and '.join(sorted(map(str, known)))} are different servers, and each accepts writes"
 
 
 class UsedTimelines:

@@ -558,6 +558,21 @@ async def test_tables_that_do_not_roll_back_are_unfit(each_server, each_database
     await emptied(bench)
 
 
+async def test_a_participant_that_runs_no_operations_notices_an_unfit_table(each_server, each_database, caplog):
+    bench = await stocked(each_server, each_database, tables_every_s=0.01)
+    versioning = "WITH SYSTEM VERSIONING" if each_server.kind == "mariadb" else ""
+    await bench.sql(f"CREATE TABLE late(i int PRIMARY KEY) ENGINE=MyISAM {versioning}")
+
+    async def is_reported():
+        await bench.manager.in_doubt()
+        return "ALTER TABLE `late` ENGINE = InnoDB" in caplog.text
+
+    await eventually(is_reported, "the participant logs an alarm")
+    assert "application-managed transactions are unsafe" in caplog.text
+    await bench.sql("DROP TABLE late")
+    await emptied(bench)
+
+
 @pytest.mark.parametrize(
     "dsn",
     [

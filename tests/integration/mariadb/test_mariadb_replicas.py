@@ -541,6 +541,14 @@ async def test_a_compensation_ignores_an_attempt_that_a_failover_has_lost(monkey
 
 
 @pytest.mark.parametrize("kind", KINDS)
+async def test_a_participant_warns_if_semi_synchronous_replication_is_turned_off(kind, caplog):
+    async with pair_with_bench(kind) as (pair, _):
+        assert "no longer enabled" not in caplog.text
+        await pair.source.single(f"SET GLOBAL {pair.variables}_enabled = OFF")
+        await eventually(lambda: "no longer enabled" in caplog.text, "the participant logs the change")
+
+
+@pytest.mark.parametrize("kind", KINDS)
 async def test_a_fallback_is_logged_without_waiting_for_the_periodic_status_check(kind, caplog, monkeypatch):
     monkeypatch.setattr("outlast.participants.mariadb.replicas.STATUS_EVERY_S", 3600)
     async with pair_with_bench(kind) as (pair, _):

@@ -495,6 +495,42 @@ async def test_a_participant_pauses_while_two_servers_accept_writes(caplog, monk
         await pair.stop()
 
 
+@pytest.mark.parametrize("is_copy", [True, False], ids=["same_timeline", "unrelated"])
+async def test_a_second_writable_server_without_a_promotion_is_reported(is_copy, caplog, monkeypatch):
+    monkeypatch.setattr(split_brain, "CHECK_EVERY_S", 0.05)
+    monkeypatch.setattr("outlast.participants.postgres.dial.SURVEY_S", 60)
+    first = PostgresServer(server_folder("outlast-pg-"))
+    second = PostgresServer(server_folder("outlast-pg-"), primary=first if is_copy else None)
+    try:
+        await first.start()
+        await first.create_database("test")
+        await second.start()
+        if is_copy:
+            await second.kill()
+            next(second.folder.rglob("standby.signal")).unlink()
+            await second.start()
+        else:
+            await second.create_database("test")
+        one, other = (quote(str(server.folder), safe="/") for server in (first, second))
+        assert "several_primaries" not in await doctor_codes(f"postgresql://outlast@/test?host={one},{one}/.")
+        both = f"postgresql://outlast@/test?host={one},{other}"
+        assert "several_primaries" in await doctor_codes(both)
+
+        async def is_reported():
+            return "are different servers, and each accepts writes" in caplog.text
+
+        manager = PostgresManager(both, Operations())
+        await manager.open()
+        try:
+            await eventually(is_reported, "the participant logs an alarm")
+        finally:
+            await manager.close()
+    finally:
+        for server in (second, first):
+            await server.kill()
+            server.remove()
+
+
 async def test_a_participant_leaves_an_old_primary_that_is_in_a_smart_shutdown(monkeypatch):
     monkeypatch.setattr(split_brain, "CHECK_EVERY_S", 0.05)
     monkeypatch.setattr("outlast.participants.postgres.dial.SURVEY_S", 60)
