@@ -127,10 +127,16 @@ async def _rejoin(arguments: argparse.Namespace, caller: Caller) -> int:
     for node in _named(arguments):
         answer = await _repeat(arguments, caller, "POST", f"{_path(node)}/rejoin", joining)
         says = _checked(answer, ", or start the node once with --rejoin")
-        if says["role"] == "joining" and says.get("trouble"):
+        if says.get("trouble"):
             return complain(says["trouble"], FAILED)
         if joining(says):
             return complain(f"{joining(says)}; the rejoin continues in the background, see `outlast status`", UNKNOWN)
+        if len(says["nodes"]) == 1:
+            complain(
+                f"warning: {node} is the only node, so it has no peer to copy data from. If it has lost its disk, "
+                "restore a backup (`outlast help BACKUP`)",
+                OK,
+            )
         _say(arguments, f"{node} is up to date, and is a {'voter' if node in voters(says) else 'learner'}")
     if arguments.json:
         print_json(says)

@@ -221,12 +221,13 @@ async def _tell(
         f"stop {name} in case the request is still pending, check whether the step has been compensated, and "
         "otherwise compensate it manually"
         if is_saga(txn)
-        else f"run this command again once {name} works. The participant may also retry by itself"
+        else f"run this command again once {name} works. Before you do, {name} may apply the cluster's original "
+        "decision by itself, even if you have chosen the opposite outcome"
     )
     try:
         async with Caller([url], token=token, ca=ca) as direct:
-            # A participant without a record can respond with 200, although it has undone nothing.
-            recorded = None if call == "commit" else await _recorded_state(direct, url, before, arguments.branch)
+            # A participant without a record can respond with 200, although it has done nothing.
+            recorded = await _recorded_state(direct, url, before, arguments.branch)
             heard = await direct.once("POST", f"{url}/{call}", body=body, within_s=PATIENCE_S)
     except Unreachable as error:
         told["trouble"], status = str(error), UNKNOWN
@@ -235,7 +236,13 @@ async def _tell(
         told["status"] = heard.status
         state = heard.body.get("state") if isinstance(heard.body, dict) else None
         told["state"] = state
-        if heard.status == 200 and recorded == "unknown":
+        if heard.status == 200 and recorded == "unknown" and call == "commit":
+            told["trouble"], status = "the participant has no record of the branch", UNKNOWN
+            said = (
+                f"recorded, but {name} has no record of the branch. It has either committed the branch earlier or lost "
+                "it, so check its data. Running this command again will not help"
+            )
+        elif heard.status == 200 and recorded == "unknown":
             status, said = OK, _nothing_undone(txn, name)  # an ordinary branch without a record has no effects
             if is_saga(txn) or "acknowledged" in body:
                 told["trouble"] = f"the participant has no record of the {'step' if is_saga(txn) else 'branch'}"

@@ -90,7 +90,8 @@ class Health(RouteGroup):
         leadership = self._log.leadership()
         if leadership.is_leader:
             return self._driver.leading
-        if self._config.node in self._log.joining():
+        # A follower that cannot write does not count toward a majority, so a rolling restart must not move on.
+        if self._config.node in self._log.joining() or self._log.trouble is not None:
             return False
         return leadership.leader is not None and self._ledger.epoch == self._ledger.epoch_base + leadership.term
 
@@ -103,7 +104,7 @@ class Health(RouteGroup):
 
     async def _readyz(self, _request: Request) -> HttpResponse:
         if not self._is_ready():
-            raise NoLeader("this node has no leader, or has not caught up with the leader")
+            raise NoLeader("this node has no leader, has not caught up with the leader, or cannot write to its disk")
         return answer({"status": "ready"})
 
     async def _render_metrics(self, _request: Request) -> HttpResponse:

@@ -124,6 +124,13 @@ async def test_a_full_disk_stops_no_other_node_and_its_node_recovers(tmp_path: P
             await world.told(100)
             leader = await world.cluster.wait_for_leader()
             assert leader.node != "n1"
+            async with world.cluster.caller() as caller:
+                url = world.cluster._laid_out()["n1"].me.url
+
+                async def is_unready() -> bool:
+                    return (await caller.once("GET", f"{url}/readyz", within_s=30)).status == 503
+
+                await eventually(is_unready, "a rolling restart would wait for it")
             world.mount("n1", "remount,size=64m")
             await eventually(lambda: world.says("n1", "is participating again"), "it takes part again")
             await world.told(20)

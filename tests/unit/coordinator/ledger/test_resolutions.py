@@ -374,6 +374,20 @@ async def test_with_tell_the_participant_is_contacted_after_the_resolution_is_re
     assert (await node.show(stuck))["branches"][1]["resolved"]["outcome"] == "abort"
 
 
+@pytest.mark.parametrize(("state", "status"), [("prepared", 0), ("committed", 0), (None, 3)])
+async def test_tell_reports_a_commit_only_if_the_participant_has_a_record(tx, stuck, scripted, state, status):
+    listing = {"known": True, "branches": [{"gid": stuck, "branch": "mad", "state": state}] if state else []}
+
+    def list_records(_heard):
+        # Not earlier, or the node's own retry would end the transaction before the command could resolve it.
+        scripted.rule = saying({"state": "committed"})
+        return http(200, listing)
+
+    scripted.hears_name_check, scripted.rule = True, on("commit", scripted.rule, list_records)
+    got, out, err = await tx("resolve", stuck, "--branch", "mad", "--commit", "--tell")
+    assert (got, "has applied the commit" in out, "has no record" in err) == (status, not status, bool(status))
+
+
 async def test_a_refused_resolution_sends_nothing_to_the_participant(
     tx: Any, stuck: str, scripted: ScriptedParticipant
 ) -> None:
