@@ -25,7 +25,7 @@ from outlast.coordinator.protocol.messages import (
 )
 from outlast.coordinator.protocol.record import replace
 from outlast.coordinator.reading.json_text import json_value
-from outlast.coordinator.reading.names import batch_operation
+from outlast.coordinator.reading.names import DELIVERED, batch_operation
 
 from .manager import BranchId, Envelope, InDoubt, Known, KnownBranch, KnownStep, KnownSteps
 from .records.step_tables import ended_of
@@ -155,7 +155,8 @@ class EventSink(NullManager):
 
     def _answer(self, envelope: Envelope) -> Answer:
         message = envelope.message
-        if isinstance(message, Do) and _delivers_events(message):
+        # The service may also have published events, whose deliveries end with a step that only deletes their rows.
+        if isinstance(message, Do) and (message.branch == DELIVERED or _delivers_events(message)):
             return super()._answer(envelope)
         return Pending(gid=message.gid, branch=message.branch, reason=_ONLY_EVENTS)
 

@@ -220,9 +220,9 @@ _LOST_REGISTRATIONS: Final = (
 )
 
 _EMPTY: Final = (
-    "warning: this backup has no transactions. If it was taken after the nodes had started without their data, this "
-    "restore will not find the old cluster's open sagas. In that case, at once restore a backup from before that start "
-    "(`outlast help BACKUP`)"
+    "this backup has no transactions. That is normal if the cluster was idle when the backup was taken. However, if "
+    "the nodes had started without their data before then, the backup contains the wrong cluster, and you need an "
+    "earlier one (`outlast help BACKUP`)"
 )
 
 _LOST_KEYS: Final = (

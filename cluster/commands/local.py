@@ -343,6 +343,8 @@ def _why_not_ready(says: dict[str, Any]) -> str:
         )
     if says["leader"] is None and any(row.get("role") == "joining" and row.get("trouble") for row in says["nodes"]):
         return f"{says['node']} knows of no leader. A rejoin needs a leader, so run `outlast doctor` for the next step"
+    if says["role"] != "joining" and says.get("trouble"):
+        return f"{says['node']} is not ready: {says['trouble']}"
     return f"{says['node']} is not ready yet; {_TRY_AGAIN}"
 
 

@@ -263,7 +263,7 @@ def _recover_one(arguments: argparse.Namespace) -> int:
     print("Remaining steps:")
     for number, step in enumerate(steps, start=1):
         print(f"  {number}. {step}")
-    print("Run the last command as the current user, because nobody else can read the backup.")
+    print("Run `outlast restore` as this user, because only this user can read the backup.")
     if intact and aside is not None:
         undo = "move the contents of" if in_place else "rename"
         complain(f"to cancel this recovery, skip the steps, {undo} {aside} back, and start the node", OK)

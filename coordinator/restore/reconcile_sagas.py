@@ -67,7 +67,8 @@ def decide_saga(
     elif txn.decision is None and decision is not Decision.ABORT:
         hazard = _may_have_been_cancelled(txn, steps, excluded)
     if decision is not Decision.ABORT and not ended:  # after an abort, the compensation reports a missing record
-        hazard = hazard or _has_lost_step(txn, steps, excluded)
+        silent = [*excluded, *(name for name, answer in answers.items() if answer is not None and answer.lacks_undo)]
+        hazard = hazard or _has_lost_step(txn, steps, silent)
     votes = _votes(txn, steps, decision, ended=ended)
     if decision is None or txn.decision is not None:
         return Reconciled(gid=txn.gid, votes=votes, goes_on=True, hazard=hazard)
@@ -86,14 +87,17 @@ def _may_have_been_cancelled(txn: Transaction, steps: Mapping[str, RecordedStep]
     )
 
 
-def _has_lost_step(txn: Transaction, steps: Mapping[str, RecordedStep], excluded: Collection[str]) -> bool:
-    """Whether a participant has no record of a step that it has done, as if its database came from an older backup."""
+def _has_lost_step(txn: Transaction, steps: Mapping[str, RecordedStep], silent: Collection[str]) -> bool:
+    """Whether a participant has no record of a step that it has done, as if its database came from an older backup.
+
+    silent: the participants that do not report their records.
+    """
     passed = _before(txn.branches, [name for name, step in steps.items() if step.state in _BEGUN])
     return any(
         branch.kind in (_STEP, _PIVOT)
         and (branch.vote is _DONE or branch.name in passed)
         and branch.resolved is None
-        and branch.participant not in excluded
+        and branch.participant not in silent
         and branch.name not in steps
         for branch in txn.branches
     )

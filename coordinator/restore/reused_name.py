@@ -82,7 +82,7 @@ class _Check:
 
 
 class NameCheck:
-    """Checks each participant once in each epoch that this node leads. Use it only on the event loop's thread.
+    """Checks each participant in each epoch that this node leads. Use it only on the event loop's thread.
 
     databases: is given each response, which saves it a query, and watches the participants that have passed.
     """

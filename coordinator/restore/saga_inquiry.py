@@ -204,7 +204,7 @@ class SagaInquiry:
         heard, answer = self._heard.get(name), told.get((name, gid))
         if heard is None or not heard.still or answer is None:
             return None
-        return dataclasses.replace(answer, tells_steps=True) if heard.has_steps is False else answer
+        return dataclasses.replace(answer, tells_steps=True, lacks_undo=True) if heard.has_steps is False else answer
 
     async def _judged(
         self,

@@ -65,6 +65,7 @@ async def check(session: Session, *, connections: int, left_alone: frozenset[str
         for name in ("outlast_branches", "outlast_horizons"):
             await _create_table(session, name)
         wrong = await unfit_tables(session, left_alone)
+        await _warn_of_versioned_tables(session, left_alone)
         if shown["log_bin"] == "ON":
             await _warn_of_replicas(session, left_alone)
     except asyncmy.errors.MySQLError as error:
@@ -156,6 +157,21 @@ async def _definitions(session: Session, query: str) -> Sequence[tuple[Any, ...]
     Waiting for that lock could deadlock: the schema change may wait for a branch that this participant must finish.
     """
     return await session.rows(session.flavor.skipping_locked.format(query))
+
+
+async def _warn_of_versioned_tables(session: Session, left_alone: frozenset[str]) -> None:
+    """Reports system-versioned tables that cannot be rolled back. Earlier releases started with them, so this does."""
+    rows = await _definitions(
+        session,
+        "SELECT table_name FROM information_schema.tables WHERE table_schema = DATABASE()"
+        " AND table_type = 'SYSTEM VERSIONED' AND engine <> 'InnoDB' ORDER BY table_name",
+    )
+    if wrong := [str(name) for (name,) in rows if str(name) not in left_alone]:
+        _log.error(
+            "ALARM: changes to these system-versioned tables cannot be rolled back, so they remain if a transaction "
+            "aborts: %s. Convert the tables to InnoDB or, if no operation changes them, pass --leave-alone TABLE",
+            ", ".join(wrong[:_SHOWN]),
+        )
 
 
 async def _warn_of_replicas(session: Session, left_alone: frozenset[str]) -> None:
@@ -264,7 +280,7 @@ async def unfit_tables(session: Session, left_alone: frozenset[str]) -> str | No
     rows = await _definitions(
         session,
         "SELECT table_name, engine FROM information_schema.tables WHERE table_schema = DATABASE()"
-        " AND table_type IN ('BASE TABLE', 'SYSTEM VERSIONED') AND engine <> 'InnoDB' ORDER BY table_name",
+        " AND table_type = 'BASE TABLE' AND engine <> 'InnoDB' ORDER BY table_name",
     )
     wrong = [(str(name), str(engine)) for name, engine in rows if str(name) not in left_alone]
     if not wrong:

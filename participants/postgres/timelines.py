@@ -24,30 +24,31 @@ _log = logging.getLogger(__name__)
 class Timeline(NamedTuple):
     """The timeline that a primary writes to.
 
-    system: is shared by all physical copies of a server. started_at: when the server's process was started.
+    system: is shared by all physical copies of a server.
+    started_at: when the server's process was started, if the server reveals that.
     """
 
     system: int
     number: int
-    started_at: datetime
+    started_at: datetime | None
 
 
 async def timeline_of(connection: Any) -> Timeline | None:
     """Returns the timeline of a primary. Returns None for a standby, or if the server does not reveal it."""
     # The control file shows a new timeline only after the next checkpoint, but the WAL file's name shows it at once.
-    query = (
-        "SELECT system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8), pg_postmaster_start_time()"
-        " FROM pg_control_system()"
-    )
+    query = "SELECT system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8), {} FROM pg_control_system()"
     # Asking first keeps "permission denied" errors out of the server's log.
     may_ask = (
-        "SELECT NOT pg_is_in_recovery() AND bool_and(has_function_privilege(name, 'EXECUTE'))"
+        "SELECT NOT pg_is_in_recovery() AND bool_and(has_function_privilege(name, 'EXECUTE')),"
+        " has_function_privilege('pg_postmaster_start_time()', 'EXECUTE')"
         " FROM unnest(ARRAY['pg_control_system()', 'pg_current_wal_lsn()', 'pg_walfile_name(pg_lsn)']) AS name"
     )
     try:
-        if not await connection.fetchval(may_ask):
+        shows_timeline, shows_start = await connection.fetchrow(may_ask)
+        if not shows_timeline:
             return None
-        system, number, started_at = await connection.fetchrow(query)
+        start = "pg_postmaster_start_time()" if shows_start else "NULL"
+        system, number, started_at = await connection.fetchrow(query.format(start))
     except asyncpg.PostgresError as error:
         _log.debug("the server's timeline cannot be read: %s", error)
         return None

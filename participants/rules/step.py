@@ -82,7 +82,8 @@ UNDONE_REASON: Final = "undone"
 HALTED_REASON: Final = "halted"
 """The reason for refusing a pivot that was not done when the coordinator's `Halt` arrived."""
 
-_UNCERTAIN: Final = f"{MAY_HAVE_RUN}: "
+_UNCERTAIN: Final = "[outlast.uncertain] "
+"""Begins the stored reason of a refused pivot that may have had an effect."""
 
 
 class StepState(Enum):
@@ -328,10 +329,11 @@ def _answer(reply: StepReply, record: StepRecord, message: StepRequest) -> Answe
         case StepReply.STARTED:
             return Started(gid=gid, branch=branch)
         case StepReply.REFUSAL:
-            reason = record.reason or UNDONE_REASON
+            stored = record.reason or UNDONE_REASON
+            reason = stored.removeprefix(_UNCERTAIN)
             # A refused `Do` is never retryable, and programs compare its reason with the one that the pivot has raised.
-            return Refused(
-                gid=gid, branch=branch, reason=reason.removeprefix(_UNCERTAIN) if type(message) is Do else reason
-            )
+            if reason != stored and type(message) is Halt:
+                return Refused(gid=gid, branch=branch, reason=f"{MAY_HAVE_RUN}: {reason}")
+            return Refused(gid=gid, branch=branch, reason=reason)
         case StepReply.ACK:
             return Acked(gid=gid, branch=branch)

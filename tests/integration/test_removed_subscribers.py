@@ -1,9 +1,11 @@
 """`outlast participant null --only-events` empties a subscriber's queue, and pretends to do nothing else."""
 
 import asyncio
+import contextlib
 import json
 import sys
 
+import apsw
 import pytest
 
 from outlast import Client, Operations, Saga
@@ -11,7 +13,6 @@ from outlast.coordinator.protocol.messages import Abort, Commit, Do, Done, Halt,
 from outlast.participants.manager import Envelope
 from outlast.participants.null import EventSink
 from outlast.participants.sqlite import SqliteManager
-from tests.integration.test_events_with_awkward_data import insert
 from tests.support.relay_world import world
 from tests.support.waiting import eventually
 
@@ -28,6 +29,7 @@ def step(payload, branch="placed", kind="retry"):
         (step({"op": "placed", "key": "7", "data": {}}), Done),
         (step({"op": "placed", "key": "7", "data": None, "data_error": "too large"}), Done),
         (step({"op": "outlast.batch:placed", "events": []}, kind="pivot"), Done),
+        (step({"op": "outlast.delivered", "id": "1", "listener": "mail"}, branch="outlast.delivered"), Done),
         (step({"op": "store", "key": "7", "data": {}}, branch="mail"), Pending),
         (step({"op": "placed", "key": "7", "data": {}}, kind="step"), Pending),
         (step({"op": "placed", "events": []}, kind="pivot"), Pending),
@@ -46,8 +48,12 @@ async def test_events_are_discarded_while_operations_wait(tmp_path):
     async with world(tmp_path) as shop, Client([shop.node.url]) as client:
         await shop.source.start(SqliteManager(tmp_path / "orders.db", Operations()))
         shop.listener.refuses.add(("7", 0))
-        for number in range(3):
-            insert(tmp_path, "7", number, "null")
+        with contextlib.closing(apsw.Connection(str(tmp_path / "orders.db"))) as application:
+            application.set_busy_timeout(10_000)
+            application.executemany(
+                "INSERT INTO outlast_outbox(topic, key, data) VALUES ('placed', '7', ?)",
+                [(json.dumps({"about": "7", "number": number}),) for number in range(3)],
+            )
         await eventually(lambda: shop.listener.asked, "the first event fails")
 
         command = ("participant", "null", "--only-events", "--name", "stock", "--register", shop.node.url)

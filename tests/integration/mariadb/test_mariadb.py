@@ -560,8 +560,7 @@ async def test_tables_that_do_not_roll_back_are_unfit(each_server, each_database
 
 async def test_a_participant_that_runs_no_operations_notices_an_unfit_table(each_server, each_database, caplog):
     bench = await stocked(each_server, each_database, tables_every_s=0.01)
-    versioning = "WITH SYSTEM VERSIONING" if each_server.kind == "mariadb" else ""
-    await bench.sql(f"CREATE TABLE late(i int PRIMARY KEY) ENGINE=MyISAM {versioning}")
+    await bench.sql("CREATE TABLE late(i int PRIMARY KEY) ENGINE=MyISAM")
 
     async def is_reported():
         await bench.manager.in_doubt()
@@ -570,6 +569,10 @@ async def test_a_participant_that_runs_no_operations_notices_an_unfit_table(each
     await eventually(is_reported, "the participant logs an alarm")
     assert "application-managed transactions are unsafe" in caplog.text
     await bench.sql("DROP TABLE late")
+    if each_server.kind == "mariadb":
+        await bench.sql("CREATE TABLE history(i int PRIMARY KEY) ENGINE=Aria WITH SYSTEM VERSIONING")
+        await bench.restart()
+        assert "remain if a transaction aborts: history." in caplog.text
     await emptied(bench)
 
 

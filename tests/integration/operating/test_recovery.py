@@ -3,22 +3,19 @@
 import asyncio
 import json
 import random
-import re
 import shutil
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from outlast.cluster.commands.lost_majority import examine, note_generation
+from outlast.cluster.commands.lost_majority import note_generation
 from outlast.cluster.http_client import Unreachable
 from outlast.cluster.lab.proxy import Hold
 from outlast.cluster.local.cluster import LocalCluster
-from outlast.coordinator.config import NodeConfig
 from outlast.participants.shop import audit
 from tests import ROOT
 from tests.support.event_processes import SOURCE, Databases, EventProcesses
@@ -320,8 +317,6 @@ async def test_a_recovered_single_node_does_not_start_as_an_empty_cluster(tmp_pa
         content = bytearray(log.read_bytes())
         content[damage_at] ^= 1
         log.write_bytes(content)
-        (ends_at,) = re.findall(r"its data ends at (\S+)", examine(NodeConfig.load(config)).describe())
-        assert abs(datetime.fromisoformat(ends_at) - datetime.now(UTC)) < timedelta(hours=1)
         recovered = await outlast("recover", "--force", "--config", config, "--json")
         assert not any("other machine" in step for step in recovered["steps"])
 

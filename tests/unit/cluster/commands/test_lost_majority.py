@@ -30,6 +30,7 @@ from outlast.cluster.replication.raft.raft_log import RaftLog
 from outlast.coordinator.config import NodeConfig, split_address
 from outlast.coordinator.ledger.backup_file import CopyReader
 from outlast.coordinator.ledger.ledger import Ledger
+from outlast.coordinator.ledger.log_time import LogTime
 from outlast.coordinator.node import Node
 from outlast.coordinator.restore.generation import claim, identity
 from tests.support.nodes import configs
@@ -297,6 +298,12 @@ def test_directories_are_renamed_and_other_settings_are_kept(tmp_path: Path) -> 
         assert aside is not None
         assert (aside / "x").read_text() == str(number)
     assert sorted(each.name for each in tmp_path.iterdir()) == ["data.generation-1", "data.generation-1.2", "node.toml"]
+
+
+async def test_the_description_says_when_the_data_ends(folders: list[NodeConfig]) -> None:
+    remains = examine(folders[0])
+    remains.ledger.time = LogTime(at=1_000_000, began=0, differences=((0, 0), (5, 500)))
+    assert remains.describe().endswith("its data ends at 1970-01-01T00:16:40.500Z")
 
 
 async def test_recovery_from_the_configuration_of_one_node(

@@ -367,7 +367,12 @@ def test_a_saga_is_a_hazard_if_an_excluded_participant_may_have_compensated_its_
 @pytest.mark.parametrize("is_in_backup", [True, False])
 @pytest.mark.parametrize(
     ("debit", "hazard"),
-    [(Said(), True), (Said(steps=(RecordedStep(name="debit", state="done"),)), False), (Said(saga_ended=True), False)],
+    [
+        (Said(), True),
+        (Said(steps=(RecordedStep(name="debit", state="done"),)), False),
+        (Said(saga_ended=True), False),
+        (Said(lacks_undo=True), False),
+    ],
 )
 def test_a_saga_is_a_hazard_if_a_participant_has_lost_a_step(is_in_backup, debit, hazard):
     header = Header(epoch=1, at=100)
