@@ -122,6 +122,8 @@ class Operations:
         self._operations: dict[str, RegisteredFunction] = {}
         self._batched: dict[str, RegisteredFunction] = {}
         """The handlers that accept batches, by the name of the operation that carries a batch."""
+        self._used_in_2pc: set[str] = set()
+        """The operations with outside effects whose use in a two-phase commit has been logged."""
         self._unchecked: list[Callable[..., Any]] = []
         """The functions whose outer decorators are checked when the next payload arrives."""
         self.may_reserve = False
@@ -336,6 +338,13 @@ class Operations:
             operation.require(After.CONFIRM)
             operation.require(After.CANCEL)
             operation.require_shared_defaults(arguments)
+        elif operation.undo_refused and After.UNDO in operation.after and operation.name not in self._used_in_2pc:
+            self._used_in_2pc.add(operation.name)
+            _log.warning(
+                "%s has effects outside its database (undo_refused=True), but is running in a two-phase commit, which "
+                "never runs compensations. If the transaction aborts, those effects remain. Run it as a saga step",
+                operation.name,
+            )
         return operation.call(arguments, refusable=True)
 
     def call_step(self, payload: bytes, *, undoable: bool | None, refusable: bool = True) -> Call | BatchCall:

@@ -160,7 +160,10 @@ async def _definitions(session: Session, query: str) -> Sequence[tuple[Any, ...]
 
 
 async def _warn_of_versioned_tables(session: Session, left_alone: frozenset[str]) -> None:
-    """Reports system-versioned tables that cannot be rolled back. Earlier releases started with them, so this does."""
+    """Logs an alarm about system-versioned tables that cannot be rolled back.
+
+    Refusing to start would break participants that work with earlier releases, which do not check these tables.
+    """
     rows = await _definitions(
         session,
         "SELECT table_name FROM information_schema.tables WHERE table_schema = DATABASE()"

@@ -384,3 +384,22 @@ def test_a_function_that_would_reverse_a_failed_attempt_causes_a_warning(
     charge.__annotations__["return"] = returns
     getattr(Operations().operation(undo_refused=undo_refused)(charge), what)(function)
     assert [warning in each for each in caplog.messages] == ([True] if warning else [])
+
+
+@pytest.mark.parametrize("undo_refused", [True, False])
+def test_outside_effects_in_a_two_phase_commit_cause_one_warning(undo_refused, caplog):
+    shop, payload = Operations(), b'{"op": "charge"}'
+
+    @shop.operation(undo_refused=undo_refused)
+    def charge(_branch: object) -> int:
+        return 1
+
+    @charge.undo
+    def refund(_branch: object, done: int | None) -> int | None:
+        return done
+
+    shop.call_step(payload, undoable=True)
+    assert "two-phase commit" not in caplog.text
+    for _ in range(2):
+        shop.call(payload)
+    assert caplog.text.count("never runs compensations") == undo_refused
