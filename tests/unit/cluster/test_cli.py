@@ -195,7 +195,8 @@ def test_each_kind_of_participant_shows_its_own_options(capsys: pytest.CaptureFi
     assert sqlite - null == every_database | {"--database", "--init-sql", "--leave-alone"}
     assert mariadb - null == every_database | {"--dsn", "--dsn-file", "--accept-unsafe", "--leave-alone"}
     assert postgres ^ mariadb == {"--db-schema", "--leave-alone"}
-    assert every == sqlite | postgres | mariadb
+    assert null - sqlite == {"--only-events"}
+    assert every == sqlite | postgres | mariadb | null
 
 
 @pytest.mark.parametrize(
