@@ -13,6 +13,8 @@ transaction        application-managed transactions, in which the application ru
 sync_transaction   application-managed transactions for `SyncClient`
 prepare_watchdog   cancels a synchronous branch that is still preparing at the deadline
 unentered          detects a call of `enlist` without `with`
+failed_views       aborts a block in middleware if the view inside it has failed
+early_responses    reports a block that is still open when FastAPI responds
 adapters           selects the adapter for a database pool or connection
 calls              retries a request across nodes until it is answered
 attempts           the idempotency keys of the attempts of one submission

@@ -21,7 +21,9 @@ from typing import Any, Final, Self
 
 from .adapters import sync_work_on
 from .coroutines import run_now
+from .early_responses import ResponseWatch
 from .errors import Unavailable
+from .failed_views import ViewWatch
 from .prepare_watchdog import PrepareWatchdog
 from .results import TransactionResult
 from .transaction import ApplicationTransaction
@@ -77,6 +79,9 @@ class SyncTransaction:
         self._unentered = UnenteredBlocks("with")
         self._unfinished = 0
         """The number of `enlist` blocks that are still open or exited with an exception."""
+        # The transaction's own watches are in the event loop, where they cannot see the caller's request.
+        self._views = ViewWatch(self.gid, lambda: bool(self._works))
+        self._response = ResponseWatch(self.gid)
 
     @property
     def result(self) -> TransactionResult:
@@ -168,7 +173,7 @@ class SyncTransaction:
 
     def prepare(self) -> None:
         """Prepares the branches in turn. If one fails, all roll back, and the event loop raises the error."""
-        if (mistake := self._unentered.mistake()) is not None:
+        if (mistake := self._views.mistake() or self._unentered.mistake()) is not None:
             raise mistake
         if self._was_used_elsewhere:
             raise RuntimeError(
@@ -206,6 +211,8 @@ class SyncTransaction:
     def settle(self) -> None:
         """Tells the branches the outcome, unless their hooks must wait. An exception in one does not skip the rest."""
         is_committed = self._transaction.is_committed
+        self._views.stop()
+        self._response.stop(is_committed=is_committed)
         if is_committed and not self._transaction.is_ready_for_hooks:
             return
         with self._transaction.running_hooks(), ExitStack() as calls:

@@ -42,6 +42,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self, TypeVar, 
 
 from ..protocol.transaction import State
 from .adapters import source_of, watch_transaction
+from .early_responses import ResponseWatch
 from .errors import (
     ClientError,
     Conflict,
@@ -51,6 +52,7 @@ from .errors import (
     TransactionAborted,
     Unavailable,
 )
+from .failed_views import ViewWatch
 from .results import TransactionResult
 from .unentered import UnenteredBlocks
 
@@ -249,6 +251,8 @@ class ApplicationTransaction:
         self._deadline = asyncio.timeout_at(self._expires_s)
         await self._deadline.__aenter__()
         self._watch = watch_transaction(self)
+        self._views = ViewWatch(self.gid, lambda: bool(self._branches))
+        self._response = ResponseWatch(self.gid)
         return self
 
     async def __aexit__(
@@ -256,9 +260,11 @@ class ApplicationTransaction:
     ) -> None:
         self._left = True
         self._watch.stop()
+        self._views.stop()
         try:
             await self._end(kind, error, trace)
         finally:
+            self._response.stop(is_committed=self.is_committed)
             await self._settle()
         if self.is_committed and not self.is_ready_for_hooks:
             raise self._hooks_pending
@@ -323,7 +329,8 @@ class ApplicationTransaction:
         if self._in_use:
             await _finish(self._give_up())
             raise self._left_early
-        if (mistake := self._unentered.mistake() or self._watch.mistake(has_branches=bool(self._branches))) is not None:
+        mistake = self._views.mistake() or self._unentered.mistake()
+        if (mistake := mistake or self._watch.mistake(has_branches=bool(self._branches))) is not None:
             await _finish(self._give_up())
             raise mistake
         if self._failure is not None:

@@ -12,6 +12,7 @@ import unittest
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from types import ModuleType
 from typing import Any
 
 import asyncpg
@@ -21,7 +22,9 @@ import pytest
 import sqlalchemy.exc
 from django.conf import settings
 from django.core.handlers.base import BaseHandler
+from django.core.handlers.exception import convert_exception_to_response
 from django.db import OperationalError, connection, connections, models, transaction
+from django.http import HttpResponse
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import dict_row
 from psycopg_pool import ConnectionPool
@@ -743,3 +746,35 @@ async def test_django_gives_up_a_prepare_on_a_frozen_server(shop: Shop, frozen: 
     assert stopped
     await asyncio.to_thread(shop.over)
     assert shop.orders == []
+
+
+async def test_middleware_does_not_commit_the_work_of_a_failed_view(shop: Shop) -> None:
+    def view(request: Any) -> HttpResponse:
+        order = Order.objects.create(number=request.GET["number"])
+        return HttpResponse(1 / (int(order.number) - 13))
+
+    def middleware(number: int) -> HttpResponse:
+        request = django.test.RequestFactory().get("/", {"number": number})
+        with shop.client.transaction() as tx, tx.enlist("shop", connection):
+            return convert_exception_to_response(view)(request)
+
+    with django.test.override_settings(ROOT_URLCONF=ModuleType("urls")):
+        with pytest.raises(RuntimeError, match="a view raised ZeroDivisionError"):
+            await in_thread(middleware, 13)
+        assert (await in_thread(middleware, 1)).status_code == 200
+    assert shop.orders == [1]
+
+
+async def test_async_middleware_does_not_commit_the_work_of_a_failed_view(shop: Shop) -> None:
+    async def view(request: Any) -> None:
+        await request.database.execute("UPDATE stock SET available = 0")
+        raise KeyError("the second half of the work")
+
+    request = django.test.RequestFactory().get("/")
+    with django.test.override_settings(ROOT_URLCONF=ModuleType("urls")):
+        async with Client([shop.node.url]) as client, asyncpg.create_pool(shop.dsn, min_size=1) as pool:
+            with pytest.raises(RuntimeError, match="a view raised KeyError"):
+                async with client.transaction() as tx, tx.enlist("shop", pool) as request.database:
+                    assert (await convert_exception_to_response(view)(request)).status_code == 500
+    assert tx.result.aborted
+    assert shop.tea == 10
