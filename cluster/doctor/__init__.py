@@ -4,6 +4,7 @@ cluster        queries the nodes
 participants   queries the participants' servers
 postgres       inspects a PostgreSQL server
 mariadb        inspects a MariaDB or MySQL server
+replicas       reports MariaDB and MySQL replicas whose replication has stopped
 prepared       evaluates prepared branches against the state of their transactions
 sagas          evaluates sagas
 refusals       reports refusals that need a change of code or settings

@@ -23,12 +23,15 @@ from outlast.participants.mariadb.names import Xid, read_name, xid_in
 from outlast.participants.mariadb.replication_status import (
     FALLEN_BACK,
     FALLEN_BACK_REMEDY,
+    SKIPS_WAIT,
+    SKIPS_WAIT_REMEDY,
     WRITABLE_REPLICA,
     WRITABLE_REPLICA_REMEDY,
     ReplicationStatus,
     replication_status,
 )
 
+from . import replicas
 from .findings import (
     Finding,
     Report,
@@ -41,6 +44,7 @@ from .findings import (
 )
 from .prepared import GidStatus, PreparedBranch, TransactionStatus, behind_it, status_of
 from .prepared import judge as judge_branch
+from .replicas import ReplicaFacts
 
 _CACHE_EXPIRY_S: Final = 0.15
 """InnoDB's tables are cached, and are refreshed only after they have not been read for a tenth of a second."""
@@ -100,6 +104,7 @@ class MariaDbFacts:
     locks_hidden: the user may not read the tables of locks.
     metadata: the connections that wait for a metadata lock, whose holder the server does not report.
     unreplicated: the number of commits that wait for a replica, and the longest wait.
+    replica: the state of the server's own replication from other servers.
     formats: the format IDs of the names in `prepared`.
     steps_kept: by cluster, the number of step records unchanged for an hour, in the DSN's database.
     """
@@ -117,6 +122,7 @@ class MariaDbFacts:
     metadata: Sequence[tuple[int, float, str]] = ()
     unreplicated: tuple[int, float] = (0, 0.0)
     replication: ReplicationStatus = field(default_factory=ReplicationStatus)
+    replica: ReplicaFacts = field(default_factory=ReplicaFacts)
     steps_kept: Mapping[str, int] = field(default_factory=dict)
     trouble: str | None = None
     now: float = field(default_factory=time.time)
@@ -187,6 +193,7 @@ async def look(where: str, dsn: str) -> MariaDbFacts:
         ((commits, age_s),) = await session.rows(_REPLICAS_SQL + flavor.quietly)
         facts.unreplicated = int(commits), float(age_s)
         facts.replication = await replication_status(session, is_semi_sync=_is_semi_sync(facts))
+        facts.replica = await replicas.look(session)
         if await session.rows(_STEPS_SQL):  # the table is visible only with a privilege on it
             facts.steps_kept = {str(cluster): int(kept) for cluster, kept in await session.rows(_KEPT_SQL)}
     except (asyncmy.errors.MySQLError, *LOST) as error:
@@ -313,7 +320,9 @@ def judge(
 def _branch(facts: MariaDbFacts, xid: Xid, holder: Transaction | None) -> PreparedBranch:
     its = read_name(xid)
     first = ""
-    if holder is not None and holder.connection:
+    if _is_read_only(facts) and facts.replica.is_replica:
+        first = " (on the primary only; ending the branch on this replica can stop its replication)"
+    elif holder is not None and holder.connection:
         first = (
             f" (first KILL {holder.connection}, and wait until that connection has left INNODB_TRX; until then, "
             "MariaDB can report success without ending the branch)"
@@ -439,8 +448,13 @@ def _settings(facts: MariaDbFacts) -> Iterable[Finding]:
             "innodb_doublewrite is OFF: safe only on a file system that prevents torn pages",
             "set innodb_doublewrite = ON in the server's option file, or your provider's settings, and restart it",
         )
-    if shown.get("read_only", "OFF") != "OFF" and facts.prepared:
+    # A replica normally has prepared branches, and receives their commits and rollbacks from its primary.
+    if _is_read_only(facts) and facts.prepared and not facts.replica.is_replica:
         yield only_reads(facts.where)
+
+
+def _is_read_only(facts: MariaDbFacts) -> bool:
+    return facts.settings.get("read_only", "OFF") != "OFF"
 
 
 def _is_semi_sync(facts: MariaDbFacts) -> bool:
@@ -458,6 +472,12 @@ def _replication(facts: MariaDbFacts) -> Iterable[Finding]:
         )
     if facts.replication.has_fallen_back:
         yield about(Severity.WARNING, "votes_not_replicated", FALLEN_BACK, FALLEN_BACK_REMEDY)
+    if (variable := facts.replication.skips_wait) is not None:
+        yield about(
+            Severity.WARNING, "votes_not_replicated", SKIPS_WAIT.format(variable), SKIPS_WAIT_REMEDY.format(variable)
+        )
+    yield from replicas.judge(facts.where, facts.replica, facts.flavor, is_read_only=_is_read_only(facts))
+    yield from replicas.judge_primary(facts.where, facts.replication.replicas, facts.flavor)
     source = facts.flavor.semi_sync_source
     if facts.replication.replicas and not _is_semi_sync(facts):
         yield about(

@@ -92,6 +92,9 @@ class Flavor:
     kill_privilege: str
     semi_sync_source: str
     """The prefix of the variables of semi-synchronous replication."""
+    replica_status: str
+    """Lists the server's own replication from other servers, with one row for each source."""
+    replica_status_privilege: str
 
 
 def _by_prefix(zone: str, statement: str) -> str:
@@ -134,6 +137,8 @@ MARIADB: Final = Flavor(
     global_privileges="PROCESS",
     kill_privilege="CONNECTION ADMIN",
     semi_sync_source="rpl_semi_sync_master",
+    replica_status="SHOW ALL SLAVES STATUS",
+    replica_status_privilege="REPLICA MONITOR",
 )
 
 MYSQL: Final = Flavor(
@@ -185,6 +190,8 @@ MYSQL: Final = Flavor(
     global_privileges="PROCESS, XA_RECOVER_ADMIN",
     kill_privilege="CONNECTION_ADMIN",
     semi_sync_source="rpl_semi_sync_source",
+    replica_status="SHOW REPLICA STATUS",
+    replica_status_privilege="REPLICATION CLIENT",
 )
 
 _IMITATIONS: Final = re.compile(r"TiDB|Vitess|PlanetScale|OceanBase", re.IGNORECASE)

@@ -27,11 +27,14 @@ from .flavor import MARIADB, MYSQL
 from .replication_status import (
     FALLEN_BACK,
     FALLEN_BACK_REMEDY,
+    SKIPS_WAIT,
+    SKIPS_WAIT_REMEDY,
     WRITABLE_REPLICA,
     WRITABLE_REPLICA_REMEDY,
     ReplicationStatus,
-    is_semi_sync_active,
+    SemiSync,
     replication_status,
+    semi_sync_state,
 )
 from .session import Session
 
@@ -70,7 +73,8 @@ class Replicas:
         self._looks: Batcher[None, None] = Batcher(self._look_again, at_most=_WAITERS)
         self._is_closed = False
         self.are_waited_for = False
-        self._were_ever_waited_for = self._has_binary_log = self._was_active = False
+        self._were_ever_waited_for = self._has_binary_log = False
+        self._semi_sync = SemiSync()
         self._status, self._status_due_s = ReplicationStatus(), 0.0
         self._generation = 0
         """The value of `Connections.generation` when the status was last read."""
@@ -130,10 +134,10 @@ class Replicas:
         self._has_binary_log, self.are_waited_for = "log_bin" in enabled, not enabled.isdisjoint(names)
         self._were_ever_waited_for |= self.are_waited_for
         # A fallback is reported at once, because an operator may be about to fail over.
-        is_active = self.are_waited_for and await is_semi_sync_active(session)
-        if generation != self._generation or is_active != self._was_active or time.monotonic() >= self._status_due_s:
+        semi_sync = await semi_sync_state(session) if self.are_waited_for else SemiSync()
+        if generation != self._generation or semi_sync != self._semi_sync or time.monotonic() >= self._status_due_s:
             await self._report_risks(session)
-            self._was_active = is_active
+            self._semi_sync = semi_sync
             self._generation, self._status_due_s = generation, time.monotonic() + STATUS_EVERY_S
 
     async def _report_risks(self, session: Session) -> None:
@@ -143,6 +147,8 @@ class Replicas:
             # Branches are not refused, because the server may replicate only other databases.
             level, prefix = (logging.WARNING, "") if now.replicas else (logging.ERROR, "ALARM: ")
             _log.log(level, "%s%s: %s", prefix, WRITABLE_REPLICA, WRITABLE_REPLICA_REMEDY)
+        if now.skips_wait and not before.skips_wait:
+            _log.warning("%s: %s", SKIPS_WAIT.format(now.skips_wait), SKIPS_WAIT_REMEDY.format(now.skips_wait))
         if now.has_fallen_back and not before.has_fallen_back:
             _log.warning("%s: %s", FALLEN_BACK, FALLEN_BACK_REMEDY)
 

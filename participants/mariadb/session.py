@@ -168,6 +168,26 @@ class Session:
         """The rows of a query."""
         return (await self.run(sql, parameters))[2] or ()
 
+    async def shown(self, sql: str) -> list[dict[str, Any]]:
+        """The rows of a SHOW statement by column name, because its columns depend on the server's version.
+
+        Text is decoded leniently: MariaDB quotes failed statements byte for byte, and the driver would raise an error.
+        """
+        await self.run("SET character_set_results = binary")
+        try:
+            rows = await self.rows(sql)
+            names = [column[0] for column in self.outcome.description]
+        finally:
+            if not self.closed:
+                await self.run("SET character_set_results = utf8mb4")
+        return [
+            {
+                name: value.decode(errors="replace") if isinstance(value, bytes) else value
+                for name, value in zip(names, row, strict=True)
+            }
+            for row in rows
+        ]
+
     async def require_direct(self) -> None:
         """Raises `Misconfigured` if other connections could not finish the branches that this one prepares.
 

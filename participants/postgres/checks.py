@@ -10,7 +10,7 @@ from ..lost_tables import report_created
 from ..prepared.database import Misconfigured
 from ..prepared.settings import PreparedSettings
 from .connection import PostgresConnection
-from .dial import POOLER
+from .dial import POOLER, Server
 from .dialect import TABLES, creates
 from .names import identifier
 from .timelines import Survey
@@ -173,6 +173,36 @@ async def check_connection(connection: Any, session: Mapping[str, str], *, accep
         raise Misconfigured(POOLER)
     if fsync == "off" and not accept_unsafe:
         raise Misconfigured(_FSYNC_ON)
+
+
+class StandbyCheck:
+    """Warns when the participant begins to use a server whose commits wait for no standby.
+
+    A promoted standby has its own settings, so a failover often ends synchronous replication.
+    """
+
+    def __init__(self, *, has_several_hosts: bool) -> None:
+        self._has_several_hosts = has_several_hosts
+        self._had_standbys = False
+        self._reported: Server | None = None
+
+    async def run(self, connection: Any, server: Server) -> None:
+        """Checks a new connection to `server`. Raises the driver's errors."""
+        if await has_standbys(connection):
+            self._had_standbys, self._reported = True, None
+        elif server != self._reported and (self._has_several_hosts or self._had_standbys):
+            self._reported = server
+            _log.warning(
+                "%s, but synchronous_standby_names is empty on %s: a failover can lose prepared and committed branches "
+                "(`outlast help POSTGRESQL`)",
+                "replication was synchronous" if self._had_standbys else "the DSN names several hosts",
+                server[0],
+            )
+
+
+async def has_standbys(connection: Any) -> bool:
+    """Whether commits wait for a synchronous standby. Raises the driver's errors."""
+    return bool(await connection.fetchval("SHOW synchronous_standby_names"))
 
 
 async def create_tables(connection: PostgresConnection, schema: str, *names: str) -> None:

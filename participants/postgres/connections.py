@@ -26,7 +26,16 @@ from ..prepared.connection import Locked
 from ..prepared.connection_queue import Rank
 from ..prepared.database import Misconfigured
 from ..prepared.settings import PreparedSettings
-from .checks import PLAIN_SESSION, check, check_connection, create_tables, identity_of, require_one_primary
+from .checks import (
+    PLAIN_SESSION,
+    StandbyCheck,
+    check,
+    check_connection,
+    create_tables,
+    has_standbys,
+    identity_of,
+    require_one_primary,
+)
 from .connection import PostgresConnection
 from .dial import Dialer
 from .dsn import address_of
@@ -74,6 +83,7 @@ class Connections:
         await self._stop_watching()
         address = address_of(self._dsn)
         self._dialer = Dialer(address, self._settings.connect_within_s)
+        self._standbys = StandbyCheck(has_several_hosts=self._dialer.has_several_hosts)
         if address.unbound:
             _log.warning(
                 "the driver does not support channel_binding: use sslmode=verify-full to authenticate the server"
@@ -88,7 +98,7 @@ class Connections:
                     PostgresConnection(connection), self._schema, "outlast_branches", "outlast_horizons"
                 )
                 self.identity = await identity_of(connection, self._schema)
-                has_standbys = bool(await connection.fetchval("SHOW synchronous_standby_names"))
+                is_synchronous = await has_standbys(connection)
         except TimeoutError as error:
             text = "the startup checks timed out; if there are synchronous standbys, make sure that one is connected"
             raise Unavailable(text) from error
@@ -96,16 +106,11 @@ class Connections:
             raise unavailable("the startup checks failed", error) from error
         finally:
             connection.terminate()
-        if self._dialer.has_several_hosts and not has_standbys:
-            _log.warning(
-                "the DSN names several hosts, but synchronous_standby_names is empty: a failover can lose prepared and "
-                "committed branches (`outlast help POSTGRESQL`)"
-            )
         # Preparing the statements verifies that the tables have the expected columns.
         (await self._set_up({})).terminate()
         if self._dialer.has_several_hosts:
             self._watching = asyncio.create_task(SplitBrainWatch(self._dialer).run())
-        return has_standbys
+        return is_synchronous
 
     async def close(self) -> None:
         """Closes all connections."""
@@ -131,10 +136,12 @@ class Connections:
     async def _set_up(self, settings: Mapping[str, str]) -> Any:
         """Opens and checks a connection with these additional settings. Raises `Misconfigured` or `Unavailable`."""
         connection = await self._dialer.dial({**self._session, **settings})
+        server = self._dialer.server  # read at once, because another task may connect to a different one
         try:
             connection.add_log_listener(_believe_no_more)  # fails if the server has already closed the connection
             async with asyncio.timeout(self.timeout_s):
                 await check_connection(connection, self._session, accept_unsafe=self._accept_unsafe)
+                await self._standbys.run(connection, server)
                 await connection.execute(self._statements)
         except (asyncpg.PostgresError, *LOST) as error:
             connection.terminate()

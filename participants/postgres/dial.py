@@ -42,6 +42,9 @@ POOLER: Final = "the DSN points to a connection pooler or proxy, such as PgBounc
 _NO_SUCH_SETTING: Final = "42704"
 _BAD_VALUE: Final = "22023"
 
+Server = tuple[Host, Timeline | None]
+"""The timeline tells apart the servers that one host name leads to before and after a failover."""
+
 _Opened = tuple[Any, Timeline | None, Host]
 """A connection, with the timeline and the host of its server."""
 
@@ -60,6 +63,8 @@ class Dialer:
         """The hosts, in the order in which they are tried."""
         self._current = self._hosts[0]
         """The host of the last connection that `dial` has returned."""
+        self.server: Server = self._current, None
+        """The server of that connection."""
         self.timelines = UsedTimelines()
         self._reported: set[Host] = set()
         self._connections: WeakKeyDictionary[Any, Timeline] = WeakKeyDictionary()
@@ -112,7 +117,7 @@ class Dialer:
         if (why := self.paused_because or self.timelines.why_outdated(timeline)) is not None:  # it changed meanwhile
             connection.terminate()
             raise unreachable(why)
-        self._current = host
+        self._current, self.server = host, (host, timeline)
         if timeline is not None:
             if self.timelines.is_newer(timeline):
                 _log.warning("switched to the promoted server %s (timeline %d)", host, timeline.number)

@@ -2,11 +2,13 @@
 
 import asyncio
 import contextlib
+import uuid
 
 import pytest
 
-from outlast.cluster.doctor.findings import Report
+from outlast.cluster.doctor.findings import Report, Status
 from outlast.cluster.doctor.mariadb import judge, look
+from outlast.cluster.doctor.prepared import GidStatus, TransactionStatus
 from outlast.cluster.local.ports import free_ports
 from outlast.coordinator.protocol.messages import Abort, Acked, Done, Gid, Pending, Prepared, Refused, Stamp
 from outlast.participants.manager import Envelope, Unavailable
@@ -556,3 +558,117 @@ async def test_a_fallback_is_logged_without_waiting_for_the_periodic_status_chec
         await pair.replica.single("STOP REPLICA")
         await pair.source.single(f"SET GLOBAL {pair.variables}_timeout = 1; CREATE DATABASE unreplicated")
         await eventually(lambda: "has fallen back" in caplog.text, "the participant logs the fallback")
+
+
+async def diagnosis(server, user="root"):
+    report = Report()
+    dsn = server.dsn("test").replace("root@", f"{user}@")
+    judge(await look("db", dsn), report, cluster=None, known={}, limit_s=3600)
+    assert not report.unseen
+    return report
+
+
+async def until_diagnosed(server, status, codes, user="root"):
+    """Returns the findings, once they have these codes and give this exit status."""
+
+    async def matching():
+        report = await diagnosis(server, user)
+        return report if (report.status, [each.code for each in report.sorted()]) == (status, codes) else None
+
+    return (await eventually(matching, f"the doctor reports {status.name} with {codes}")).sorted()
+
+
+async def until_applied(pair):
+    await pair.source.create_database(name := f"marker_{uuid.uuid4().hex}")
+    await eventually(lambda: pair.replica.single(f"SHOW DATABASES LIKE '{name}'"), "the replica has caught up")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_the_doctor_reports_a_replica_that_has_stopped_at_an_unknown_xid(kind):
+    async with pair_with_bench(kind) as (pair, bench):
+        gid = await prepared(bench)
+        await until_applied(pair)
+        await pair.replica.single("SET GLOBAL read_only = ON")
+        await until_diagnosed(pair.replica, Status.WELL, [])
+        (hidden,) = await until_diagnosed(pair.replica, Status.WELL, ["replicas_hidden"], bench.user)
+        report, known = Report(), {gid: TransactionStatus(kind=GidStatus.FORGOTTEN)}
+        judge(await look("db", pair.replica.dsn("test")), report, cluster="shop", known=known, limit_s=60)
+        assert "on the primary only" in report.findings[0].todo
+        assert await insist(bench.commit, gid) == acked(gid)
+        await bench.stop()
+
+        # The replica receives the commit of a branch that it has already committed, as after a crash of the primary.
+        await pair.source.single("XA START 'x'; INSERT INTO test.account VALUES ('zed', 1); XA END 'x'; XA PREPARE 'x'")
+        await until_applied(pair)
+        await pair.replica.single("STOP REPLICA; SET sql_log_bin = 0; XA COMMIT 'x'; START REPLICA")
+        await pair.source.single("XA COMMIT 'x'")
+        (failed,) = await until_diagnosed(pair.replica, Status.CRITICAL, ["replica_stopped"])
+        assert f"127.0.0.1:{pair.source.settings['port']}" in failed.what
+        assert "error 1397" in failed.what
+        assert "XA COMMIT" not in failed.what, "a statement may contain a password"
+        (unseen,) = await until_diagnosed(pair.source, Status.WELL, ["replicas_hidden"], bench.user)
+        assert f"--{kind} FILE" in unseen.todo
+
+        if kind == "mariadb":  # its list of threads is enough
+            await until_diagnosed(pair.replica, Status.WARNING, ["replica_stopped"], bench.user)
+        grant = hidden.todo.partition(" to the doctor")[0]
+        await pair.replica.single(f"SET sql_log_bin = 0; {grant} TO {bench.user}@'%'")
+        await until_diagnosed(pair.replica, Status.CRITICAL, ["replica_stopped"], bench.user)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_the_doctor_reports_a_stopped_or_disconnected_replica_until_it_resumes_or_is_promoted(kind):
+    async with pair_with_bench(kind) as (pair, bench):
+        await bench.stop()
+        await until_applied(pair)
+        await pair.replica.single("SET GLOBAL read_only = ON")
+        for thread in ("SQL_THREAD", "IO_THREAD", ""):
+            await pair.replica.single(f"STOP REPLICA {thread}")
+            (stopped,) = await until_diagnosed(pair.replica, Status.WARNING, ["replica_stopped"])
+            assert "is stopped" in stopped.what
+            await pair.replica.single("START REPLICA")
+            await until_diagnosed(pair.replica, Status.WELL, [])
+        await pair.source.kill()
+        (disconnected,) = await until_diagnosed(pair.replica, Status.WARNING, ["replica_stopped"])
+        assert "is not connected" in disconnected.what
+        await pair.promote()
+        await pair.replica.single("SET GLOBAL read_only = OFF")
+        for user in ("root", bench.user):
+            await until_diagnosed(pair.replica, Status.WELL, [], user)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_primary_that_does_not_wait_without_a_replica_is_reported(kind, caplog, monkeypatch):
+    monkeypatch.setattr("outlast.participants.mariadb.replicas.STATUS_EVERY_S", 3600)
+    async with pair_with_bench(kind) as (pair, bench):
+        variable = f"{pair.variables}_wait_no_{'slave' if kind == 'mariadb' else 'replica'}"
+        await until_diagnosed(pair.source, Status.WELL, ["replicas_hidden"])
+        assert variable not in caplog.text
+
+        await pair.source.single(f"SET GLOBAL {variable} = OFF")
+        found, _ = await until_diagnosed(pair.source, Status.WARNING, ["votes_not_replicated", "replicas_hidden"])
+        assert f"SET GLOBAL {variable} = ON" in found.todo
+        await eventually(lambda: f"{variable} is OFF" in caplog.text, "the running participant warns")
+        await bench.restart()
+        assert caplog.text.count(f"{variable} is OFF") == 2, "it also warns at startup"
+        assert "has fallen back" not in caplog.text
+
+        await pair.replica.single("STOP REPLICA")
+        await eventually(lambda: "has fallen back" in caplog.text, "the participant logs the fallback")
+        assert any("has fallen back" in each.what for each in (await diagnosis(pair.source)).findings)
+        assert caplog.text.count(f"{variable} is OFF") == 2
+
+        await pair.source.single(f"SET GLOBAL {pair.variables}_enabled = OFF")
+        assert not any(variable in each.what for each in (await diagnosis(pair.source)).findings)
+
+
+async def test_the_doctor_reports_a_replica_whose_error_quotes_binary_data():
+    async with pair_with_bench("mariadb") as (pair, bench):
+        await bench.sql(
+            "SET sql_log_bin = 0",
+            "CREATE TABLE unreplicated(a blob)",
+            "SET sql_log_bin = 1, binlog_format = STATEMENT, tx_isolation = 'REPEATABLE-READ'",
+            b"INSERT INTO unreplicated VALUES (_binary'\xff')",
+        )
+        (failed,) = await until_diagnosed(pair.replica, Status.CRITICAL, ["replica_stopped"])
+        assert "error 1146" in failed.what

@@ -582,3 +582,48 @@ async def test_a_pooled_connection_that_is_lost_as_a_branch_begins_raises_the_dr
         with pytest.raises((asyncpg.ConnectionDoesNotExistError, asyncpg.AdminShutdownError)):
             await Postgres(pool).begin_within("c-1-1", "b", lambda: 60, "SELECT pg_terminate_backend(pg_backend_pid())")
         assert await pool.fetchval("SELECT 1") == 1
+
+
+@pytest.mark.parametrize(
+    ("hosts", "before", "after", "warnings"),
+    [
+        ("several", "*", "", [0, 1]),
+        ("several", "", "", [1, 2]),
+        ("several", "*", "*", [0, 0]),
+        ("one", "*", "", [0, 1]),
+        ("one", "", "", [0, 0]),
+    ],
+)
+async def test_a_participant_warns_once_if_a_promoted_server_has_no_synchronous_standbys(
+    caplog, hosts, before, after, warnings
+):
+    warning = "synchronous_standby_names is empty"
+    pair = Pair()
+    try:
+        await pair.start()
+        for server, names in ((pair.primary, before), (pair.standby, after)):
+            await server.single(f"ALTER SYSTEM SET synchronous_standby_names = '{names}'")
+            await server.single("SELECT pg_reload_conf()")
+        address = pair.primary.folder / "address"  # like a host name that is moved to the new primary
+        address.symlink_to(pair.primary.folder)
+        dsn = pair.both if hosts == "several" else f"postgresql://outlast@/test?host={quote(str(address), safe='/')}"
+        async with bench_on(pair.primary.dsn("test"), through=dsn) as bench:
+
+            async def is_replicated():
+                return await bench.other.fetchval("SELECT replay_lsn >= pg_current_wal_lsn() FROM pg_stat_replication")
+
+            await eventually(is_replicated, "the standby has the tables")
+            at_startup = caplog.text.count(warning)
+            await pair.primary.kill()
+            await pair.standby.single("SELECT pg_promote()")
+            address.unlink()
+            address.symlink_to(pair.standby.folder)
+            bench.other = await asyncpg.connect(pair.standby.dsn("test"))
+            workers = bench.manager.database.connections.workers
+            for connection in await asyncio.gather(*(insist(workers.acquire, None, 60) for _ in range(4))):
+                workers.release(connection)
+            assert "switched to the promoted server" in caplog.text
+            assert [at_startup, caplog.text.count(warning)] == warnings
+            assert (f"{warning} on {pair.standby.folder}" in caplog.text) == (hosts == "several" and not after)
+    finally:
+        await pair.stop()
