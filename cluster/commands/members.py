@@ -76,10 +76,11 @@ async def _remove(arguments: argparse.Namespace, caller: Caller) -> int:
             "Nothing was changed"
         )
         return complain(why, FAILED)
-    # Remove unreachable nodes first, since no majority depends on them. Remove the leader last, so that leadership
-    # changes at most once.
+    # Remove unreachable nodes first, since no majority depends on them, and then those that lag, as a node with a full
+    # disk does. Remove the leader last, so that leadership changes at most once.
     there = {row["id"] for row in cluster["nodes"] if row.get("reachable")}
-    nodes.sort(key=lambda node: (node in there, node == cluster["leader"]))
+    behind = {row["id"]: row.get("behind") or 0 for row in cluster["nodes"]}
+    nodes.sort(key=lambda node: (node in there, node == cluster["leader"], -behind.get(node, 0)))
     return await _change(arguments, caller, cluster, "DELETE", nodes, "is a learner, and can be stopped")
 
 

@@ -162,7 +162,8 @@ class ReplicatedLog(Protocol):
         """Promote `node` to a voter (`counts=True`), or demote it to a learner. All nodes must support that entry.
 
         The change is committed together with the next proposal. Raises `ChangeRefused`, or `NotProposed` if this node
-        is not the leader. A leader that is asked to demote itself transfers leadership first.
+        is not the leader. A leader that is asked to demote itself transfers leadership first. Before any change, the
+        leader waits up to the proposal timeout for a majority of the new voters to complete a test write.
         """
         ...
 

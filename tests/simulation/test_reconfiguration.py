@@ -5,8 +5,10 @@
 
 import asyncio
 import contextlib
+import errno
 from collections.abc import Iterable
 from typing import Any
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -112,6 +114,12 @@ async def ask(cluster: Cluster, leader: str, node: str, *, counts: bool) -> str 
     return task.result() if task.done() and not task.cancelled() else "it has died"
 
 
+async def ask_without_probe(cluster: Cluster, leader: str, node: str, *, counts: bool) -> str | None:
+    """Like `ask`, as if the network had failed only after the test write."""
+    with patch.object(cluster.logs[leader], "_probe_disks", AsyncMock(return_value=0)):
+        return await ask(cluster, leader, node, counts=counts)
+
+
 async def change(cluster: Cluster, node: str, *, counts: bool) -> None:
     """Ask until it is committed."""
     async with asyncio.timeout(20.0):
@@ -178,7 +186,7 @@ async def verdict(cluster: Cluster) -> list[str]:
 # At random.
 
 
-async def operator(cluster: Cluster, lists: set[frozenset[str]]) -> None:
+async def operator(cluster: Cluster, lists: set[frozenset[str]], asks: Any) -> None:
     """Asks whoever believes that it leads for any change, again and again."""
     rng = cluster.rng
     while True:
@@ -187,7 +195,7 @@ async def operator(cluster: Cluster, lists: set[frozenset[str]]) -> None:
             if leader in cluster.logs and cluster.logs[leader].leadership().is_leader:
                 node = rng.choice(FIVE)
                 lists.add(frozenset(counting(cluster, leader)))
-                await ask(cluster, leader, node, counts=node not in counting(cluster, leader))
+                await asks(cluster, leader, node, counts=node not in counting(cluster, leader))
 
 
 async def lose_disk(cluster: Cluster, lost: str) -> list[str]:
@@ -212,7 +220,8 @@ async def troubled(cluster: Cluster, lists: set[frozenset[str]]) -> list[str]:
     rng, wrong = cluster.rng, list[str]()
     await found(cluster)
     cluster.net.repeat, cluster.net.overtake = rng.choice(((0.0, 0.0), (0.1, 0.2)))
-    operators = [cluster.loop.create_task(operator(cluster, lists)) for _ in range(2)]
+    # The probe stops most changes during a fault, but safety must not depend on it.
+    operators = [cluster.loop.create_task(operator(cluster, lists, asks)) for asks in (ask, ask_without_probe)]
     await list_five(cluster)
     for _ in range(4):
         await burst(cluster, 60, 0.01)
@@ -264,7 +273,7 @@ async def two_changes_at_once(cluster: Cluster) -> None:
     with_it, *others = (node for node in FIVE if node != leader)
     part(cluster, leader, with_it)
     for node in others[:2]:
-        await ask(cluster, leader, node, counts=False)
+        await ask_without_probe(cluster, leader, node, counts=False)
     await work_everywhere(cluster, 2.0)
 
 
@@ -273,14 +282,14 @@ async def a_change_of_an_earlier_leader(cluster: Cluster) -> None:
     await grown(cluster, "n4")
     first = await leader_of(cluster)
     part(cluster, first, "n5")
-    assert not await ask(cluster, first, "n5", counts=True)
+    assert not await ask_without_probe(cluster, first, "n5", counts=True)
     await cluster.until(lambda: cluster.leader() not in (first, None))
     second = await leader_of(cluster)
     with_it, left = (node for node in FIVE[:4] if node not in (first, second))
     cluster.cut(left, second)
     cluster.cut(left, with_it)
     for _ in range(20):
-        await ask(cluster, second, first, counts=False)
+        await ask_without_probe(cluster, second, first, counts=False)
         await work_everywhere(cluster, 0.05)
     for node in (first, "n5"):
         cluster.mend(left, node)
@@ -343,7 +352,7 @@ def test_a_node_that_was_about_to_be_removed_still_helps_to_elect(log_type: type
         leader = await leader_of(cluster)
         removed = next(node for node in FIVE[:4] if node != leader)
         part(cluster, leader, removed)
-        assert not await ask(cluster, leader, removed, counts=False)
+        assert not await ask_without_probe(cluster, leader, removed, counts=False)
         await asyncio.sleep(0.1)
         cluster.kill(leader)
         cluster.heal()
@@ -393,6 +402,87 @@ def test_a_change_that_would_stop_the_cluster_is_refused() -> None:
         assert f"outlast members rejoin {silent}" in await refusal(well, counts=False)
         await change(cluster, dead, counts=False)
         await change(cluster, silent, counts=False)
+
+    cluster.perform(main())
+
+
+def fill_disk(cluster: Cluster, node: str) -> None:
+    """Make every write fail, even one into preallocated space, as on a copy-on-write file system."""
+    cluster.disks[node].room = 0
+    file = cluster.journals[node]._segments._file
+    file.write = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+
+
+def stall_disk(cluster: Cluster, node: str) -> None:
+    cluster.disks[node].sync_s = (1e5, 1e5)
+
+
+@pytest.mark.parametrize("is_idle", [True, False])
+@pytest.mark.parametrize("break_disk", [fill_disk, stall_disk])
+def test_a_removal_is_refused_if_the_remaining_majority_cannot_write(break_disk: Any, is_idle: bool) -> None:
+    cluster = Cluster(2, nodes=FIVE, snapshot_log_entries=100_000)
+
+    async def main() -> None:
+        await grown(cluster, "n4", "n5")
+        leader = await leader_of(cluster)
+        dead, broken, well, _ = (node for node in FIVE if node != leader)
+        cluster.kill(dead)
+        break_disk(cluster, broken)
+        if not is_idle:
+            await acknowledged(cluster, 3)
+        await asyncio.sleep(15)
+        assert (cluster.logs[broken].trouble is None) is is_idle
+        assert f"{broken} has not completed a test write" in (await ask(cluster, leader, well, counts=False) or "")
+        assert counting(cluster, leader) == set(FIVE)
+        await acknowledged(cluster, 3)
+        assert await ask(cluster, leader, broken, counts=False) is None
+        await acknowledged(cluster, 3)
+        assert counting(cluster, leader) == set(FIVE) - {broken}
+
+    cluster.perform(main())
+
+
+def test_a_leader_does_not_count_on_its_own_stalled_disk() -> None:
+    cluster = Cluster(2, nodes=FIVE, snapshot_log_entries=100_000)
+
+    async def main() -> None:
+        await grown(cluster, "n4", "n5")
+        leader = await leader_of(cluster)
+        dead, well, *_ = (node for node in FIVE if node != leader)
+        cluster.kill(dead)
+        stall_disk(cluster, leader)
+        assert f"{leader} has not completed a test write" in (await ask(cluster, leader, well, counts=False) or "")
+        await change(cluster, leader, counts=False)
+
+    cluster.perform(main())
+
+
+def test_a_node_with_a_full_disk_can_be_removed_although_nothing_can_commit() -> None:
+    cluster = Cluster(2, nodes=FIVE, snapshot_log_entries=100_000)
+
+    async def main() -> None:
+        await grown(cluster, "n4")
+        leader = await leader_of(cluster)
+        dead, full, _ = (node for node in FIVE[:4] if node != leader)
+        cluster.kill(dead)
+        fill_disk(cluster, full)
+        assert await ask(cluster, leader, full, counts=False) is None
+        await acknowledged(cluster, 3)
+
+    cluster.perform(main())
+
+
+def test_slow_disks_and_a_single_full_disk_do_not_prevent_a_removal() -> None:
+    cluster = Cluster(2, nodes=FIVE, snapshot_log_entries=100_000)
+
+    async def main() -> None:
+        await grown(cluster, "n4", "n5")
+        leader = await leader_of(cluster)
+        full, slow, well, _ = (node for node in FIVE if node != leader)
+        fill_disk(cluster, full)
+        cluster.disks[slow].sync_s = (0.8, 0.8)
+        assert await ask(cluster, leader, well, counts=False) is None
+        await acknowledged(cluster, 3)
 
     cluster.perform(main())
 

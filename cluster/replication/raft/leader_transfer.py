@@ -57,7 +57,7 @@ class Succession:
         self.dead_leader: str | None = None
         """The leader that was found dead, until this node has decided whether to campaign immediately."""
         self.watchers: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
-        """Conditions that a transfer waits for; while there are any, each message is followed by a turn."""
+        """Conditions that `until` waits for; while there are any, each message is followed by a turn."""
 
     # Planned transfer.
 
@@ -74,19 +74,19 @@ class Succession:
         self.hands_over = True
         try:
             async with asyncio.timeout(self._settings.transfer_timeout_s):
-                await self._until(lambda: self._successor(among) is not None or not self._can_hand_over())
+                await self.until(lambda: self._successor(among) is not None or not self._can_hand_over())
                 successor = self._successor(among)
                 if successor is None:
                     return self._has_another_leader()
                 self._replica.hand_over(successor)
-                await self._until(lambda: self._has_another_leader() or not self._anybody_else())
+                await self.until(lambda: self._has_another_leader() or not self._anybody_else())
                 return self._has_another_leader()
         except TimeoutError:
             return False
         finally:
             self.hands_over = False
 
-    async def _until(self, condition: Callable[[], bool]) -> None:
+    async def until(self, condition: Callable[[], bool]) -> None:
         """Wait for the end of a turn in which `condition` holds."""
         if condition():
             return

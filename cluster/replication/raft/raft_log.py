@@ -18,6 +18,7 @@ unknown.
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -303,17 +304,49 @@ class RaftLog:
 
     async def let_count(self, node: str, *, counts: bool) -> None:
         """Promote `node` to a voter, or demote it to a learner; see `ReplicatedLog`."""
-        refusal = self._refusal(b"")
-        if refusal is not None or self._replica is None or self._reconfiguration is None:
-            raise NotProposed(refusal)
         self.name_members()
-        wanted = self._reconfiguration.wanted(node, counts=counts)
+        wanted = self._wanted(node, counts=counts)
+        assert self._replica is not None
+        if wanted != self._replica.voter_set.nodes:
+            probe = await self._probe_disks(wanted)
+            wanted = self._wanted(node, counts=counts, probe=probe)
         if self._node not in wanted:
             if await self.transfer():
                 raise NotProposed(f"{node} has transferred leadership")
             raise ChangeRefused(f"{node} is the leader, and no other node has taken over yet", code="not_caught_up")
         if wanted != self._replica.voter_set.nodes:
             self._append_voter_set(wanted)
+
+    def _wanted(self, node: str, *, counts: bool, probe: int = 0) -> frozenset[str]:
+        """The voters after the change, if this node may make it now. Raises `NotProposed`, `ChangeRefused`."""
+        refusal = self._refusal(b"")
+        if refusal is not None or self._reconfiguration is None:
+            raise NotProposed(refusal)
+        return self._reconfiguration.wanted(node, counts=counts, probe=probe)
+
+    async def _probe_disks(self, wanted: frozenset[str]) -> int:
+        """Append a probe, and return its index once a majority of `wanted` has synced it, or after a timeout.
+
+        Raises `NotProposed` if this node loses leadership, because another entry may then replace the probe.
+        """
+        replica, reconfiguration, leadership = self._replica, self._reconfiguration, self.leadership()
+        assert replica is not None
+        assert reconfiguration is not None
+        assert self._succession is not None
+        try:
+            probe = replica.append_no_op()
+        except Exception as error:
+            self._fail(error)
+            raise NotProposed(f"{self._node} is not running: {self._ended}") from error
+        self.wake()
+        with contextlib.suppress(TimeoutError):  # the caller's refusal names the nodes that lack the probe
+            async with asyncio.timeout(self._settings.proposal_timeout_s):
+                await self._succession.until(
+                    lambda: self.leadership() != leadership or reconfiguration.has_majority(wanted, probe)
+                )
+        if self.leadership() != leadership:
+            raise NotProposed(f"{self._node} has lost leadership")
+        return probe
 
     def _append_voter_set(self, nodes: frozenset[str]) -> None:
         assert self._replica is not None

@@ -17,7 +17,10 @@ These rules ensure that a majority can always elect a leader:
    longest log, and would then neither campaign nor vote for anyone.
 7. For the same reason, a leader does not remove itself. It transfers leadership first.
 
-All other refusals prevent a change that would be safe, but would make the cluster unavailable.
+All other refusals prevent a change that would be safe, but would make the cluster unavailable. A node with a full or
+stalled disk still answers heartbeats, and does not notice the fault itself until it has something to write. Before a
+change, the leader therefore appends a no-op entry, the *probe*, which a majority of the new voters must sync. The probe
+need not commit, because the change may be the one that gives the cluster a working majority again.
 """
 
 from collections.abc import Mapping
@@ -67,8 +70,11 @@ class Reconfiguration:
             for node in sorted({self._node, *self._peers, *voter_set})
         }
 
-    def wanted(self, node: str, *, counts: bool) -> frozenset[str]:
-        """As leader: return the voters after `node` is promoted or demoted. Raises `ChangeRefused`."""
+    def wanted(self, node: str, *, counts: bool, probe: int = 0) -> frozenset[str]:
+        """As leader: return the voters after `node` is promoted or demoted. Raises `ChangeRefused`.
+
+        probe: the index of an entry that a node must have synced in order to count as available.
+        """
         now = self._voter_set.nodes
         wanted = now | {node} if counts else now - {node}
         if wanted == now:
@@ -79,13 +85,26 @@ class Reconfiguration:
             raise ChangeRefused("the last membership or leader change is not complete", code="not_caught_up")
         if counts:
             self._require_connected(node, wanted)
-        troubles = [trouble for each in sorted(wanted) if (trouble := self._trouble(each)) is not None]
-        if 2 * len(troubles) >= len(wanted):
+        if not self.has_majority(wanted, probe):
             raise ChangeRefused(
-                f"no majority of {listed(wanted)} would be available: {'; '.join(map(str, troubles))}",
+                f"no majority of {listed(wanted)} would be available: {'; '.join(self._troubles(wanted, probe))}",
                 code="not_connected",
             )
         return wanted
+
+    def has_majority(self, nodes: frozenset[str], probe: int) -> bool:
+        """As leader: whether a majority of `nodes` is available, and has synced the entry at index `probe`."""
+        return 2 * len(self._troubles(nodes, probe)) < len(nodes)
+
+    def _troubles(self, nodes: frozenset[str], probe: int) -> list[str]:
+        """One explanation for each of `nodes` that is unavailable."""
+        writable, troubles = self._replica.stored_by(probe), []
+        for node in sorted(nodes):
+            if (trouble := self._trouble(node)) is not None:
+                troubles.append(str(trouble))
+            elif node not in writable:
+                troubles.append(f"{node} has not completed a test write: check whether its disk is full or stalled")
+        return troubles
 
     def _is_settled(self) -> bool:
         replica = self._replica

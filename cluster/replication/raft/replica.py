@@ -680,6 +680,17 @@ class Replica(stock.SyncObj):  # type: ignore[misc] # pysyncobj has no types
         assert self.leads()
         self._journal.add(counts_command(nodes), self.last_index + 1, self.term)
 
+    def append_no_op(self) -> int:
+        """As leader: append an entry that changes nothing, and return its index."""
+        assert self.leads()
+        self._journal.add(NOTHING_COMMAND, self.last_index + 1, self.term)
+        return self.last_index
+
+    def stored_by(self, index: int) -> set[str]:
+        """As leader: the nodes, including this one, that are known to have synced the entry at `index`."""
+        others = {peer.id for peer in self._peers if self.followers.match_index(peer) >= index}
+        return others | {self.selfNode.id} if self._own_match_index() >= index else others
+
     def abstain(self) -> None:
         """Do not vote in this term."""
         self._SyncObj__setCurrentTerm(self.term, self.selfNode.id)

@@ -58,7 +58,8 @@ class Members(RouteGroup):
                 raise OutcomeUnknown("this node lost leadership before the change was committed") from error
             return self._cluster()
 
-        return await self._relay.run(request, here, wait_s=self._config.timing.proposal_timeout_s)
+        # The leader waits for a test write, and then for the change itself.
+        return await self._relay.run(request, here, wait_s=2 * self._config.timing.proposal_timeout_s)
 
     async def _rejoin(self, request: Request) -> HttpResponse:
         node = self._node(request)
