@@ -316,7 +316,10 @@ class Inquiry:
                 )
                 continue
             if entry.goes_on and entry.hazard:
-                _log.warning("%s continues, but a participant may have lost or compensated one of its steps", entry.gid)
+                _log.warning(
+                    "%s continues, but a participant may have lost, compensated or never run one of its steps",
+                    entry.gid,
+                )
                 continue
             if entry.goes_on:
                 _log.info("%s continues: its participants have reported their records", entry.gid)

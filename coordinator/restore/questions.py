@@ -105,6 +105,7 @@ class ParticipantQueries:
                 steps=tuple(row.step for row in mine if row.step is not None),
                 tells_steps=body.get("steps") is True,
                 saga_ended=gid in sagas_ended,
+                tells_ended=isinstance(ended, list),
             )
         return answers
 

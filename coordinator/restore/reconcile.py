@@ -50,6 +50,7 @@ class ParticipantRecords:
     can_tell: whether the participant lists all its records, and not only prepared branches.
     ended: whether the transaction is below the participant's floor, so that a record may have been dropped.
     steps, tells_steps, saga_ended: the equivalents of those three fields for a saga.
+    tells_ended: the participant reports which sagas have ended. Otherwise it may have dropped any record of a step.
     lacks_undo: the participant cannot compensate, so its steps need no records. It may still have done a pivot.
     """
 
@@ -59,6 +60,7 @@ class ParticipantRecords:
     steps: tuple[RecordedStep, ...] = ()
     tells_steps: bool = True
     saga_ended: bool = False
+    tells_ended: bool = True
     lacks_undo: bool = False
 
     def state(self, branch: str) -> str | None:

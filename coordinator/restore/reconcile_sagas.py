@@ -23,6 +23,7 @@ from typing import Final
 from ..protocol.entries import BranchPlan, BranchVote, Reconciled
 from ..protocol.registry import deciding_steps
 from ..protocol.transaction import Branch, Decision, StepKind, Transaction, VoteKind, all_before
+from ..reading.names import DELIVERED
 from .reconcile import EXCLUDED, Judgement, ParticipantRecords, RecordedStep, Wait, with_caveat
 
 _STEP, _PIVOT, _RETRY, _WAIT = StepKind.STEP, StepKind.PIVOT, StepKind.RETRY, StepKind.WAIT
@@ -69,6 +70,8 @@ def decide_saga(
     if decision is not Decision.ABORT and not ended:  # after an abort, the compensation reports a missing record
         silent = [*excluded, *(name for name, answer in answers.items() if answer is not None and answer.lacks_undo)]
         hazard = hazard or _has_lost_step(txn, steps, silent)
+    elif decision is Decision.COMMIT:
+        hazard = hazard or _has_skipped_step(txn, steps, answers)
     votes = _votes(txn, steps, decision, ended=ended)
     if decision is None or txn.decision is not None:
         return Reconciled(gid=txn.gid, votes=votes, goes_on=True, hazard=hazard)
@@ -101,6 +104,35 @@ def _has_lost_step(txn: Transaction, steps: Mapping[str, RecordedStep], silent: 
         and branch.name not in steps
         for branch in txn.branches
     )
+
+
+def _has_skipped_step(
+    txn: Transaction, steps: Mapping[str, RecordedStep], answers: Mapping[str, ParticipantRecords | None]
+) -> bool:
+    """Whether a committed saga has ended without one of its retry steps, as after the restore of an older backup.
+
+    A participant drops a record only after it has learned that the saga has ended. Until then, a missing record proves
+    that the step never ran there. The step is not sent now, because an operator may have performed it manually.
+    """
+    if any(branch.name == DELIVERED for branch in txn.branches):
+        return False  # that step leaves no record, and the publisher sends an undelivered event again
+    passed = _before(txn.branches, steps)
+    return any(
+        branch.kind is _RETRY
+        and branch.vote is not _DONE
+        and branch.resolved is None
+        and branch.name not in steps
+        and branch.name not in passed
+        and _has_all_records(answers[branch.participant])
+        for branch in txn.branches
+    )
+
+
+def _has_all_records(answer: ParticipantRecords | None) -> bool:
+    """Whether the participant's answer lists every step of the saga that it has ever run."""
+    if answer is None or not _reports_steps(answer):
+        return False
+    return answer.tells_ended and not answer.saga_ended and not answer.lacks_undo
 
 
 def _unheard(answers: Mapping[str, ParticipantRecords | None], without: AbstractSet[str]) -> tuple[str, ...]:

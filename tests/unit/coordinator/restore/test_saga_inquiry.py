@@ -305,6 +305,21 @@ async def test_the_advice_after_an_exclusion_lists_the_doubtful_sagas(shops, cap
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("lost", "heuristic"), [("y p", "hazard"), ("y p r", None)])
+async def test_a_saga_that_an_earlier_restore_ended_without_its_last_step_is_a_hazard(shops, lost, heuristic):
+    gid = shops.gid
+    async with Shopping(shops) as life:
+        await life.lost(gid, *lost.split())
+        await shops.a.open_sagas("test", 7, Sagas(floor=2**50))
+        await life.restore()
+        await life.register()
+        await life.closed()
+        shown = await life.node.show(gid)
+        assert (shown["state"], shown.get("heuristic")) == ("committed", heuristic)
+        assert ("r" in shops.left(gid)) is (heuristic is None)
+
+
+@pytest.mark.slow
 async def test_a_saga_that_ended_without_a_trace_leaves_the_ledger(shops, capsys):
     gid = shops.gid
     async with Shopping(shops) as life:

@@ -18,6 +18,7 @@ from outlast.coordinator.protocol.invariants import check, check_owed
 from outlast.coordinator.protocol.messages import Do, Done, Refused, Stamp, Started, Undo
 from outlast.coordinator.protocol.saga import Saga, next_date
 from outlast.coordinator.protocol.transaction import NOTHING_HEARD, Decision, StepKind, VoteKind
+from outlast.coordinator.reading.names import DELIVERED
 from outlast.coordinator.restore import reconcile_sagas
 from outlast.coordinator.restore.reconcile import ParticipantRecords as Said
 from outlast.coordinator.restore.reconcile import RecordedStep, Wait
@@ -216,6 +217,8 @@ class Life:
             self.txn = copy
         else:
             entry = decide_saga(copy, told, frozenset())
+            if entry.hazard:
+                self.wrong.append("a hazard, although no participant was excluded or has lost a record")
             self.known = entry.decision is not None or entry.goes_on
             if self.known:
                 self.txn = copy
@@ -385,6 +388,32 @@ def test_a_saga_is_a_hazard_if_a_participant_has_lost_a_step(is_in_backup, debit
         copy = RULES.evolve(copy, Progressed(gid=GID, votes=(BranchVote(branch="debit", vote=VoteKind.DONE),)), header)
     credit = Said() if is_in_backup else Said(steps=(RecordedStep(name="credit", state="done"),))
     assert decide_saga(copy, {"debit": debit, "credit": credit}, frozenset()).hazard is hazard
+
+
+@pytest.mark.parametrize(
+    ("name", "said", "hazard"),
+    [
+        pytest.param("mail", Said(), True, id="never ran"),
+        pytest.param("mail", Said(steps=(RecordedStep(name="mail", state="done", kind=RETRY),)), False, id="done"),
+        pytest.param("mail", Said(steps=(RecordedStep(name="mail", state="started", kind=RETRY),)), False, id="async"),
+        pytest.param("mail", Said(saga_ended=True), False, id="pruned"),
+        pytest.param("mail", Said(tells_ended=False), False, id="may be pruned"),
+        pytest.param("mail", Said(lacks_undo=True), False, id="keeps no records"),
+        pytest.param("mail", None, False, id="excluded"),
+        pytest.param(DELIVERED, Said(), False, id="event delivery"),
+    ],
+)
+def test_an_ended_saga_is_a_hazard_only_if_a_retry_step_provably_never_ran(name, said, hazard):
+    header = Header(epoch=1, at=100)
+    plans = (
+        BranchPlan(name="debit", participant="debit", payload=b"1", kind=STEP),
+        BranchPlan(name=name, participant="other", payload=b"1", kind=RETRY, after=("debit",)),
+    )
+    copy = RULES.evolve(None, Begun(gid=GID, protocol="saga", branches=plans, timeout_ms=1000), header)
+    copy = RULES.evolve(copy, Progressed(gid=GID, votes=(BranchVote(branch="debit", vote=VoteKind.DONE),)), header)
+    found = decide_saga(copy, {"debit": Said(saga_ended=True), "other": said}, set() if said else {"other"})
+    assert found.hazard is hazard
+    assert caught_up(copy, found, header).decision is COMMIT
 
 
 def test_a_completed_step_counts_as_done_in_a_saga_from_the_backup():
