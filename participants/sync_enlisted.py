@@ -139,6 +139,11 @@ class OnSession(SyncEnlisted):
         """Whether any `after_commit` listener is waiting."""
         return bool(self._source.has_hooks)
 
+    def begin(self, gid: str, branch: str, left_s: float) -> Any:
+        """Opens the branch's transaction, and returns the session."""
+        self._gid = gid
+        return super().begin(gid, branch, left_s)  # type: ignore[safe-super]  # the database's adapter comes next
+
     def keep(self) -> None:
         """Flushes the session."""
         self._source.keep()
@@ -161,6 +166,6 @@ class OnSession(SyncEnlisted):
 
         super()._enter()
         self._blocks.callback(self._source.leave)
-        self._source.join(self._bind)
+        self._source.join(self._bind, self._gid)
         watch_other_connections(self._bind)
         return self._source.session

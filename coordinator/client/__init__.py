@@ -13,7 +13,7 @@ transaction        application-managed transactions, in which the application ru
 sync_transaction   application-managed transactions for `SyncClient`
 prepare_watchdog   cancels a synchronous branch that is still preparing at the deadline
 unentered          detects a call of `enlist` without `with`
-failed_views       aborts a block in middleware if the view inside it has failed
+failed_views       reports a block in middleware that commits although the view has failed
 early_responses    reports a block that is still open when FastAPI responds
 adapters           selects the adapter for a database pool or connection
 calls              retries a request across nodes until it is answered

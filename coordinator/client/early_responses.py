@@ -11,6 +11,7 @@ FastAPI renames what is read here, the reports stop, and nothing else changes.
 import logging
 import sys
 from collections.abc import Iterator
+from http import HTTPStatus
 from inspect import currentframe
 from types import FrameType
 from typing import Any, Final
@@ -19,7 +20,8 @@ _log = logging.getLogger(__name__)
 
 _DEPENDENCY_STARTER: Final = "_solve_generator"
 _REQUEST_HANDLER: Final = "request_response.<locals>.app.<locals>.app"
-_ANYIO_WORKER: Final = "WorkerThread.run"
+_ANYIO_WORKER: Final = "WorkerThread."
+"""The class of AnyIO's threads. Which of its methods runs a job depends on the version."""
 
 _ADVICE: Final = 'Open the block in the endpoint, or declare the dependency with Depends(..., scope="function")'
 
@@ -33,11 +35,14 @@ class ResponseWatch:
         self._gid = gid
         self._handler = _handler_that_responds_first() if "fastapi" in sys.modules else None
 
-    def stop(self, *, is_committed: bool) -> None:
-        """Call this when the block has ended. Logs a problem if the response came first."""
+    def stop(self, *, is_committed: bool, has_branches: bool) -> None:
+        """Call this when the block has ended. Logs a problem if a successful response came first."""
         handler, self._handler = self._handler, None
+        if handler is None or not has_branches:
+            return
         # There is no response if the endpoint has failed, or if the block has ended before the dependency's `yield`.
-        if handler is None or "response" not in handler.f_locals:
+        status = getattr(handler.f_locals.get("response"), "status_code", None)
+        if status is None or status >= HTTPStatus.BAD_REQUEST:
             return
         route = getattr(handler.f_locals.get("scope", {}).get("route"), "path", "a request")
         if not is_committed:
@@ -75,7 +80,7 @@ def _callers() -> Iterator[FrameType]:
     frame = currentframe()
     while frame is not None:
         yield frame
-        if frame.f_code.co_qualname == _ANYIO_WORKER:
+        if frame.f_code.co_qualname.startswith(_ANYIO_WORKER):
             # A synchronous dependency runs in one of AnyIO's threads, while the request's task awaits a future.
             for wake_up, _context in getattr(frame.f_locals.get("future"), "_callbacks", None) or ():
                 yield from _frames_of(getattr(wake_up, "__self__", None))

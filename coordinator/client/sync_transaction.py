@@ -173,7 +173,7 @@ class SyncTransaction:
 
     def prepare(self) -> None:
         """Prepares the branches in turn. If one fails, all roll back, and the event loop raises the error."""
-        if (mistake := self._views.mistake() or self._unentered.mistake()) is not None:
+        if (mistake := self._unentered.mistake()) is not None:
             raise mistake
         if self._was_used_elsewhere:
             raise RuntimeError(
@@ -211,8 +211,8 @@ class SyncTransaction:
     def settle(self) -> None:
         """Tells the branches the outcome, unless their hooks must wait. An exception in one does not skip the rest."""
         is_committed = self._transaction.is_committed
-        self._views.stop()
-        self._response.stop(is_committed=is_committed)
+        self._views.stop(is_committed=is_committed)
+        self._response.stop(is_committed=is_committed, has_branches=bool(self._works))
         if is_committed and not self._transaction.is_ready_for_hooks:
             return
         with self._transaction.running_hooks(), ExitStack() as calls:
@@ -223,7 +223,13 @@ class SyncTransaction:
     def _check_thread(self) -> None:
         if _current_thread() != self._thread:
             self._was_used_elsewhere = True
-            raise RuntimeError("a transaction can only be used in the thread that began it")
+            error = RuntimeError("a transaction can only be used in the thread that began it")
+            if threading.current_thread().name.startswith("AnyIO"):
+                error.add_note(
+                    "FastAPI can run each synchronous dependency and the endpoint in a different thread: call "
+                    "client.transaction() and tx.enlist() in the same function"
+                )
+            raise error
 
 
 def _current_thread() -> tuple[int, int]:

@@ -260,11 +260,11 @@ class ApplicationTransaction:
     ) -> None:
         self._left = True
         self._watch.stop()
-        self._views.stop()
         try:
             await self._end(kind, error, trace)
         finally:
-            self._response.stop(is_committed=self.is_committed)
+            self._views.stop(is_committed=self.is_committed)
+            self._response.stop(is_committed=self.is_committed, has_branches=bool(self._branches))
             await self._settle()
         if self.is_committed and not self.is_ready_for_hooks:
             raise self._hooks_pending
@@ -329,8 +329,7 @@ class ApplicationTransaction:
         if self._in_use:
             await _finish(self._give_up())
             raise self._left_early
-        mistake = self._views.mistake() or self._unentered.mistake()
-        if (mistake := mistake or self._watch.mistake(has_branches=bool(self._branches))) is not None:
+        if (mistake := self._unentered.mistake() or self._watch.mistake(has_branches=bool(self._branches))) is not None:
             await _finish(self._give_up())
             raise mistake
         if self._failure is not None:

@@ -4,6 +4,7 @@ application     enlists an application's own async engine or session in its tran
 joined          keeps an enlisted session's objects and hooks consistent with the outcome
 unexpired       warns of updates to objects that an enlisted async session has not expired
 other_connections warns of writes that bypass an enlisted engine's session
+closed_sessions reports work that was discarded by closing an enlisted session
 first_savepoint saves the round trips for an enlisted session's first savepoint on PostgreSQL
 lost_savepoints reports the real error when MariaDB or MySQL rolls back a whole branch
 connection_events adds an event listener to one connection

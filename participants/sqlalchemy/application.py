@@ -92,7 +92,7 @@ class SqlAlchemy:
             await bind.invalidate()
             await bind.close()
             raise
-        self._joined.join(bind.sync_connection)
+        self._joined.join(bind.sync_connection, gid)
         self._async_binds[bind.sync_connection] = bind
         return self
 

@@ -30,6 +30,7 @@ from sqlalchemy.orm import (
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.orm.collections import collection_adapter
 
+from .closed_sessions import CLOSING_METHODS, CloseWatch
 from .connection_events import listen_on
 from .engine_setup import report_unrepeated_listeners
 from .local_settings import watch_local_settings
@@ -68,6 +69,7 @@ class JoinedSession:
         """The session's own values of the settings that `join` replaces."""
         self._listeners: list[tuple[str, Callable[..., None]]] = []
         self._changes = _Changes(session)
+        self._closing = CloseWatch(session)
         self._commits = 0
         self._owes_commit_hooks = False
         self._owes_rollback_hooks = True
@@ -83,8 +85,8 @@ class JoinedSession:
         """Whether this outermost transaction of the session has ended without a commit."""
         return transaction is not self.session.get_transaction() and transaction not in self._changes.committed
 
-    def join(self, connection: Connection) -> None:
-        """Binds the session to the branch's connection, which is in a transaction."""
+    def join(self, connection: Connection, gid: str) -> None:
+        """Binds the session to the connection of a branch of `gid`. The connection is in a transaction."""
         rejected: set[Engine] = set()
 
         def check(_session: Session, _transaction: SessionTransaction, used: Connection) -> None:
@@ -117,12 +119,13 @@ class JoinedSession:
         }
         self._settings = {name: getattr(self.session, name) for name in joined}
         # Some sessions, such as Flask-SQLAlchemy's, ignore `bind`.
-        vars(self.session).update(joined, get_bind=get_bind)
+        vars(self.session).update(joined, get_bind=get_bind, **self._closing.start(connection, gid))
         self._listeners = [
             ("after_begin", check),
             ("after_commit", self._committed_by_application),
             ("before_flush", lambda *_: self._changes.note_assignments()),
             ("after_rollback", lambda _session: self._changes.save_values()),
+            ("after_soft_rollback", self._closing.rolled_back),
         ]
         for name, listener in self._listeners:
             event.listen(self.session, name, listener)
@@ -165,7 +168,8 @@ class JoinedSession:
             while self._listeners:
                 event.remove(self.session, *self._listeners.pop())
             vars(self.session).update(self._settings)
-            vars(self.session).pop("get_bind", None)
+            for name in ("get_bind", *CLOSING_METHODS):
+                vars(self.session).pop(name, None)
 
     def complete(self, *, may_expire: bool) -> None:
         """Finishes the session's commit, now that the transaction is committed. Raises what a hook raises.
@@ -175,6 +179,7 @@ class JoinedSession:
         if self._is_settled:
             return
         self._is_settled = True
+        self._closing.report(self.engine)
         try:
             if self._owes_commit_hooks:
                 self.session.dispatch.after_commit(self.session)

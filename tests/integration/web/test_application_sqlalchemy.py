@@ -177,6 +177,58 @@ async def test_a_session_may_be_closed_before_the_end(bank: Bank, client: Client
         assert await names(session) == ["ann", "bob", "cy", "new", "newer"]
 
 
+async def test_closing_a_session_logs_an_alarm_only_if_that_loses_work(
+    bank: Bank, client: Client, engine: AsyncEngine, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def add(session: AsyncSession) -> None:
+        session.add(Account(name="new", balance=0))
+
+    async def write(session: AsyncSession) -> None:
+        await session.execute(sqlalchemy.update(Account).values(balance=Account.balance + 1))
+
+    async def write_nothing(session: AsyncSession) -> None:
+        await session.execute(sqlalchemy.delete(Account).where(Account.name == "nobody"))
+
+    async def read(session: AsyncSession) -> None:
+        await session.scalars(select(Account).with_for_update())
+
+    async def write_in_savepoint(session: AsyncSession) -> None:
+        async with session.begin_nested():
+            await write(session)
+
+    async def write_in_failed_savepoint(session: AsyncSession) -> None:
+        with suppress(KeyError):
+            async with session.begin_nested():
+                await write(session)
+                raise KeyError("mine")
+
+    flush, commit, rollback = AsyncSession.flush, AsyncSession.commit, AsyncSession.rollback
+    for steps, is_lost in [
+        ([add], True),
+        ([add, flush], True),
+        ([write], True),
+        ([write_in_savepoint], True),
+        ([write, write_in_failed_savepoint], True),
+        ([write, commit, write], True),
+        ([read, write_nothing], False),
+        ([write, commit, read], False),
+        ([write, rollback, read], False),
+        ([write_in_failed_savepoint], False),
+    ]:
+        caplog.clear()
+        async with client.transaction() as tx, tx.enlist("bank", engine) as session, session:
+            for step in steps:
+                await step(session)
+        assert (f"ALARM: {tx.gid} has committed without some of its work" in caplog.text) == is_lost, steps
+
+    caplog.clear()
+    with pytest.raises(KeyError):
+        async with client.transaction() as tx, tx.enlist("bank", engine) as session, session:
+            await write(session)
+            raise KeyError("mine")
+    assert "ALARM" not in caplog.text
+
+
 async def test_commits_and_rollbacks_within_move_a_savepoint(bank: Bank, client: Client, engine: AsyncEngine) -> None:
     scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
     async with client.transaction() as tx, tx.enlist("bank", scoped) as session:

@@ -748,33 +748,58 @@ async def test_django_gives_up_a_prepare_on_a_frozen_server(shop: Shop, frozen: 
     assert shop.orders == []
 
 
-async def test_middleware_does_not_commit_the_work_of_a_failed_view(shop: Shop) -> None:
+def alarms(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [message for message in caplog.messages if message.startswith("ALARM:")]
+
+
+async def test_middleware_that_commits_the_work_of_a_failed_view_logs_an_alarm(shop: Shop, caplog) -> None:
     def view(request: Any) -> HttpResponse:
         order = Order.objects.create(number=request.GET["number"])
         return HttpResponse(1 / (int(order.number) - 13))
 
-    def middleware(number: int) -> HttpResponse:
+    def middleware(number: int) -> int:
         request = django.test.RequestFactory().get("/", {"number": number})
         with shop.client.transaction() as tx, tx.enlist("shop", connection):
-            return convert_exception_to_response(view)(request)
+            return convert_exception_to_response(view)(request).status_code
 
     with django.test.override_settings(ROOT_URLCONF=ModuleType("urls")):
-        with pytest.raises(RuntimeError, match="a view raised ZeroDivisionError"):
-            await in_thread(middleware, 13)
-        assert (await in_thread(middleware, 1)).status_code == 200
-    assert shop.orders == [1]
+        assert [await in_thread(middleware, number) for number in (1, 13, 2)] == [200, 500, 200]
+    assert shop.orders == [1, 2, 13]
+    [alarm] = alarms(caplog)
+    assert "has committed although a view raised ZeroDivisionError" in alarm
 
 
-async def test_async_middleware_does_not_commit_the_work_of_a_failed_view(shop: Shop) -> None:
+@pytest.mark.parametrize("aborts", [False, True])
+async def test_async_middleware_logs_that_alarm_unless_it_aborts(shop: Shop, aborts: bool, caplog) -> None:
     async def view(request: Any) -> None:
         await request.database.execute("UPDATE stock SET available = 0")
         raise KeyError("the second half of the work")
 
     request = django.test.RequestFactory().get("/")
-    with django.test.override_settings(ROOT_URLCONF=ModuleType("urls")):
-        async with Client([shop.node.url]) as client, asyncpg.create_pool(shop.dsn, min_size=1) as pool:
-            with pytest.raises(RuntimeError, match="a view raised KeyError"):
-                async with client.transaction() as tx, tx.enlist("shop", pool) as request.database:
-                    assert (await convert_exception_to_response(view)(request)).status_code == 500
-    assert tx.result.aborted
+    with django.test.override_settings(ROOT_URLCONF=ModuleType("urls")), suppress(InterruptedError):
+        async with (
+            Client([shop.node.url]) as client,
+            asyncpg.create_pool(shop.dsn, min_size=1) as pool,
+            client.transaction(wait="ended") as tx,
+            tx.enlist("shop", pool) as request.database,
+        ):
+            assert (await convert_exception_to_response(view)(request)).status_code == 500
+            if aborts:
+                raise InterruptedError
+    assert (shop.tea, len(alarms(caplog))) == ((10, 0) if aborts else (0, 1))
+
+
+async def test_closing_a_session_with_uncommitted_work_logs_an_alarm(shop: Shop, caplog) -> None:
+    def view(engine: Engine) -> str:
+        scoped = scoped_session(sessionmaker(engine))
+        with shop.client.transaction() as tx, tx.enlist("shop", scoped) as session:
+            session.execute(text("UPDATE stock SET available = 0"))
+            scoped.remove()  # as Flask-SQLAlchemy does at the end of a request
+        assert "close" not in vars(session)
+        return tx.gid
+
+    with shop.engine() as engine:
+        gid = await in_thread(view, engine)
+    [alarm] = alarms(caplog)
+    assert f"{gid} has committed without some of its work" in alarm
     assert shop.tea == 10

@@ -12,10 +12,10 @@ import asyncpg
 import flask
 import psycopg
 import pytest
-from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException
+from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Response
 
 from outlast import Client, SyncClient
-from outlast.coordinator.client import early_responses
+from outlast.coordinator.client import early_responses, failed_views
 from outlast.participants.operations import Operations
 from outlast.participants.postgres import PostgresManager
 from outlast.participants.server import start
@@ -52,7 +52,8 @@ async def shop(dsn: str, node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def reports(caplog: pytest.LogCaptureFixture) -> list[tuple[int, str]]:
-    return [(each.levelno, each.getMessage()) for each in caplog.records if each.name == early_responses.__name__]
+    names = early_responses.__name__, failed_views.__name__
+    return [(each.levelno, each.getMessage()) for each in caplog.records if each.name in names]
 
 
 async def post(application: FastAPI, *numbers: int) -> list[int]:
@@ -122,6 +123,26 @@ async def test_a_function_scoped_dependency_commits_before_the_response(shop, ki
     assert not reports(caplog)
 
 
+async def test_an_error_response_or_an_empty_block_is_not_reported(shop, caplog) -> None:
+    async def transaction():
+        async with shop.client.transaction() as tx:
+            yield tx
+
+    application = FastAPI()
+    dependency = Depends(transaction)
+
+    @application.post("/orders/{number}")
+    async def order(number: int, tx: Any = dependency) -> Response:
+        if not number:
+            return Response()
+        async with tx.enlist("shop", shop.pool):
+            await shop.client.abort(tx.gid)
+        return Response(status_code=409)
+
+    assert await post(application, 0, 1) == [200, 409]
+    assert not reports(caplog)
+
+
 async def test_blocks_that_do_not_span_the_response_are_not_reported(shop, caplog) -> None:
     async def insert(number: int) -> None:
         async with shop.client.transaction(wait="ended") as tx, tx.enlist("shop", shop.pool) as connection:
@@ -168,25 +189,27 @@ def flask_application(shop: Shop, *, enlists_first: bool) -> flask.Flask:
     return application
 
 
-async def test_flask_middleware_does_not_commit_the_work_of_a_failed_view(shop) -> None:
-    def requests() -> None:
-        browser = flask_application(shop, enlists_first=True).test_client()
-        with pytest.raises(RuntimeError, match="a view raised ZeroDivisionError") as caught:
-            browser.post("/orders/13")
-        assert isinstance(caught.value.__cause__, ZeroDivisionError)
-        assert browser.post("/orders/1").status_code == 200
+@pytest.mark.parametrize("has_handler", [False, True])
+async def test_flask_middleware_that_commits_the_work_of_a_failed_view_logs_an_alarm(shop, has_handler, caplog) -> None:
+    application = flask_application(shop, enlists_first=True)
+    if has_handler:
+        application.register_error_handler(Exception, lambda _error: ({}, 500))
+    browser = application.test_client()
+    statuses = await asyncio.to_thread(lambda: [browser.post(f"/orders/{n}").status_code for n in (1, 13, 2)])
+    assert (statuses, await shop.orders()) == ([200, 500, 200], [1, 2, 13])
+    [(level, message)] = reports(caplog)
+    assert level == logging.ERROR
+    assert ("responded with status 500" if has_handler else "raised ZeroDivisionError") in message
 
-    await asyncio.to_thread(requests)
-    assert await shop.orders() == [1]
 
-
-async def test_middleware_can_record_a_failure_that_left_no_work_in_its_transaction(shop) -> None:
+async def test_middleware_can_record_a_failure_that_left_no_work_in_its_transaction(shop, caplog) -> None:
     browser = flask_application(shop, enlists_first=False).test_client()
     assert (await asyncio.to_thread(browser.post, "/orders/13")).status_code == 500
     assert await shop.orders() == [-1]
+    assert not reports(caplog)
 
 
-async def test_a_failed_view_does_not_abort_the_block_of_another_request(shop) -> None:
+async def test_a_failed_view_is_not_blamed_on_the_block_of_another_request(shop, caplog) -> None:
     failing = flask.Flask(__name__)
     failing.add_url_rule("/", view_func=lambda: 1 / 0)
     is_enlisted = asyncio.Event()
@@ -200,4 +223,4 @@ async def test_a_failed_view_does_not_abort_the_block_of_another_request(shop) -
         await connection.execute("INSERT INTO orders VALUES (1)")
         is_enlisted.set()
         assert await other == 500
-    assert await shop.orders() == [1]
+    assert not reports(caplog)
