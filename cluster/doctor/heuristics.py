@@ -102,7 +102,7 @@ def _hazards(transactions: Sequence[Mapping[str, Any]]) -> Iterable[Finding]:
             "the data may be inconsistent: a restore aborted or resumed the transaction although a participant was "
             "excluded, or may have lost or deleted its records. That participant may have done or undone its "
             "part. A saga is also listed if the restore aborted it without knowing whether its last step had been "
-            "approved"
+            "approved, or if it ended although a participant has no record of one of its retry steps"
         ),
         todo=(
             "list these transactions with outlast tx list --heuristic. Check and correct the data of each one, and "

@@ -21,7 +21,7 @@ from typing import Any, Final, Self
 
 from .adapters import sync_work_on
 from .coroutines import run_now
-from .early_responses import ResponseWatch
+from .early_responses import ResponseWatch, is_in_anyio_thread
 from .errors import Unavailable
 from .failed_views import ViewWatch
 from .prepare_watchdog import PrepareWatchdog
@@ -224,7 +224,7 @@ class SyncTransaction:
         if _current_thread() != self._thread:
             self._was_used_elsewhere = True
             error = RuntimeError("a transaction can only be used in the thread that began it")
-            if threading.current_thread().name.startswith("AnyIO"):
+            if is_in_anyio_thread():
                 error.add_note(
                     "FastAPI can run each synchronous dependency and the endpoint in a different thread: call "
                     "client.transaction() and tx.enlist() in the same function"

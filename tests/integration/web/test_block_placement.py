@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import aiohttp
+import anyio.from_thread
+import anyio.to_thread
 import asyncpg
 import flask
 import psycopg
@@ -40,6 +42,7 @@ class Shop:
 @pytest.fixture
 async def shop(dsn: str, node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
     monkeypatch.setattr(early_responses, "_warned_routes", set())
+    monkeypatch.setattr(early_responses, "_harmless_generators", set())
     async with asyncpg.create_pool(dsn, min_size=1) as pool, Client([node.url]) as client:
         await pool.execute("CREATE TABLE orders(number int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
         settings = ServerSettings(coordinators=(node.url,))
@@ -163,6 +166,19 @@ async def test_blocks_that_do_not_span_the_response_are_not_reported(shop, caplo
     assert await post(application, 2) == [200]
     assert await shop.orders() == [1, 2, 3, 4]
     assert not reports(caplog)
+
+
+async def test_a_transaction_from_another_worker_thread_is_explained(shop) -> None:
+    def enlist(tx: Any) -> None:
+        with psycopg.connect(shop.dsn) as source, tx.enlist("shop", source):
+            pytest.fail("the thread was not checked")
+
+    def request() -> None:
+        with pytest.raises(RuntimeError) as caught, shop.sync_client.transaction() as tx:
+            anyio.from_thread.run(anyio.to_thread.run_sync, enlist, tx)
+        assert "FastAPI can run each synchronous dependency" in caught.value.__notes__[0]
+
+    await anyio.to_thread.run_sync(request)
 
 
 def flask_application(shop: Shop, *, enlists_first: bool) -> flask.Flask:
