@@ -266,7 +266,10 @@ class XaBranch:
         if self._guard.is_rollback_requested:
             raise self._lost("rollback() was called on the branch's connection")
         if not self._link.is_open:
-            raise self._lost("the branch's connection was closed, or was lost after an error such as a deadlock")
+            raise self._lost(
+                "the branch's connection was closed before the transaction's block ended, or was lost after an error "
+                "such as a deadlock"
+            )
         ((database, number),) = await self._rows("SELECT DATABASE(), CONNECTION_ID()")
         if int(number) != self._session[1]:
             raise self._lost("the branch's connection was replaced by a new one")

@@ -25,6 +25,7 @@ proxies             wraps the asyncpg objects that can set a savepoint
 sandbox             a transaction that is never committed, for tests
 application         an application's own asyncpg connection as a branch
 sync_application    an application's own psycopg, Django or SQLAlchemy connection as a branch
+connection_guard    notices a rejected rollback on an application's psycopg connection
 deadline            makes the server enforce the deadline of an application's transaction
 cancellation        cancels a synchronous application's prepare after the deadline
 names               the names of branches, and the statements that insert their markers

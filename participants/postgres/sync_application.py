@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from ..sync_enlisted import OnDjango, OnSession, SyncEnlisted
 from .cancellation import Cancellation
+from .connection_guard import ConnectionGuard
 from .deadline import TIMEOUTS_QUERY, limit_statements
 from .errors import ENDED_IN_BLOCK, explain_failed_prepare
 from .names import literal, marker_statement, session_name, transaction_name
@@ -36,6 +37,7 @@ class SyncPostgres(SyncEnlisted):
         self._last = f"{marker}; PREPARE TRANSACTION '{transaction_name(gid, branch)}'"
         self._driver = self._connect()
         self._cancellation = Cancellation(self._driver, self._name)
+        self._guard = ConnectionGuard()
         timeouts_ms = self._timeouts_ms()
         given = self._enter()
         statements = [f"SET LOCAL application_name TO {literal(self._name)}", *limit_statements(timeouts_ms, left_s)]
@@ -51,6 +53,11 @@ class SyncPostgres(SyncEnlisted):
             raise RuntimeError(
                 f"{ENDED_IN_BLOCK}. Changing application_name causes this error too, because Outlast uses that setting "
                 "to recognize the branch"
+            )
+        if self._guard.is_rollback_requested:
+            raise RuntimeError(
+                "rollback() was called on the branch's connection, but cannot undo work in a branch. To undo a part of "
+                "the work and continue, use a savepoint"
             )
         if self._driver.info.parameter_status("application_name") != self._name:
             raise RuntimeError(
@@ -122,6 +129,7 @@ class SyncPostgres(SyncEnlisted):
     def _enter(self) -> Any:
         """Enters the library's block, and returns what the application uses."""
         self._blocks.enter_context(self._driver.transaction())
+        self._blocks.enter_context(self._guard.watching(self._driver))
         return self._driver
 
     def _execute(self, statements: str) -> Any:

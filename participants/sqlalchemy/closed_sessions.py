@@ -6,11 +6,12 @@ also a valid way to discard work.
 """
 
 import logging
+import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Connection, CursorResult, Engine
+from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session, SessionTransaction
 
 from ..calls.session_watch import unsaved_class
@@ -31,22 +32,22 @@ class CloseWatch:
         """The transactions and savepoints that have written rows, and have not been rolled back."""
         self._has_lost_work = False
         self._gid = ""
+        self._outer_error = sys.exception()
+        """The exception, if any, whose handler contains the whole branch."""
 
     def start(self, connection: Connection, gid: str) -> dict[str, Callable[[], None]]:
         """Returns the methods that the session must use in place of its `CLOSING_METHODS`."""
-        listen_on(connection, "after_execute", self._executed)
+        listen_on(connection, "after_cursor_execute", self._executed)
         self._gid = gid
         names = [name for name in CLOSING_METHODS if hasattr(self._session, name)]  # `reset` needs SQLAlchemy 2.0.22
         return {name: partial(self._close, getattr(self._session, name)) for name in names}
 
-    def _executed(
-        self, _connection: Connection, _sql: object, _rows: object, _row: object, _options: object, result: Any
-    ) -> None:
+    def _executed(self, _connection: Connection, cursor: Any, statement: str, *_details: object) -> None:
         writer = self._session.get_nested_transaction() or self._session.get_transaction()
-        if writer is None or writer in self._writers or not isinstance(result, CursorResult):
+        if writer is None or writer in self._writers:
             return
         # With RETURNING, the count may not be known until the rows have been fetched.
-        if is_write(result.context.statement) and (result.returns_rows or result.context.rowcount != 0):
+        if is_write(statement) and (cursor.rowcount != 0 or cursor.description):
             self._writers.add(writer)
 
     def rolled_back(self, _session: Session, transaction: SessionTransaction) -> None:
@@ -56,7 +57,9 @@ class CloseWatch:
     def _close(self, close: Callable[[], None]) -> None:
         current = self._session.get_transaction()
         has_written = current is not None and any(_is_within(writer, current) for writer in self._writers)
-        if has_written or unsaved_class(self._session) is not None:
+        # After a failure, nobody expects the changes to be saved, and a retry may repeat them.
+        has_failed = not self._session.is_active or sys.exception() not in (None, self._outer_error)
+        if not has_failed and (has_written or unsaved_class(self._session) is not None):
             self._has_lost_work = True
         close()
 

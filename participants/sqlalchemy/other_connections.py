@@ -4,7 +4,7 @@ This usually means that it ignores the session that `enlist` returns, and uses a
 `db.session`. It is not an error, because a program may want an audit row to survive an abort.
 
 There is also a warning if such a session is closed with unsaved changes, which the application probably expects the
-transaction to commit.
+transaction to commit, and one if a second session is bound to the enlisted connection itself.
 """
 
 import logging
@@ -74,6 +74,8 @@ def _watch_sessions() -> None:
 
 
 def _note_use(session: Session) -> None:
+    if session.bind in _all_enlisted and "get_bind" not in vars(session):  # only `JoinedSession` replaces that method
+        _warn_of_second_session()
     is_outside = any(not each.closed for each in _enlisted.get()) and session.bind not in _all_enlisted
     if is_outside and (transaction := session.get_transaction()) is not None:
         _outside.add(transaction)
@@ -83,6 +85,16 @@ def _check_unsaved(session: Session) -> None:
     # After an exception, nobody expects the changes to be saved.
     if session.get_transaction() in _outside and sys.exception() is None and (name := unsaved_class(session)):
         _warn_of_discarded_changes(name)
+
+
+@cache
+def _warn_of_second_session() -> None:
+    _log.warning(
+        "a second session is using the connection of an enlisted session, which get_bind() returns in place of the "
+        "engine. Its commit() does not protect its work from a rollback of the enlisted session, and its flushed "
+        "changes may be saved without a commit(). Use the enlisted session instead. This warning is logged only once",
+        stack_info=True,
+    )
 
 
 @cache

@@ -186,6 +186,14 @@ async def test_closing_a_session_logs_an_alarm_only_if_that_loses_work(
     async def write(session: AsyncSession) -> None:
         await session.execute(sqlalchemy.update(Account).values(balance=Account.balance + 1))
 
+    async def write_as_text(session: AsyncSession) -> None:
+        await (await session.connection()).exec_driver_sql(f"UPDATE {Account.__tablename__} SET balance = balance + 1")
+
+    async def fail_to_flush(session: AsyncSession) -> None:
+        session.add(Account(name="ann", balance=0))
+        with pytest.raises(IntegrityError):
+            await session.flush()
+
     async def write_nothing(session: AsyncSession) -> None:
         await session.execute(sqlalchemy.delete(Account).where(Account.name == "nobody"))
 
@@ -207,6 +215,7 @@ async def test_closing_a_session_logs_an_alarm_only_if_that_loses_work(
         ([add], True),
         ([add, flush], True),
         ([write], True),
+        ([write_as_text], True),
         ([write_in_savepoint], True),
         ([write, write_in_failed_savepoint], True),
         ([write, commit, write], True),
@@ -214,6 +223,7 @@ async def test_closing_a_session_logs_an_alarm_only_if_that_loses_work(
         ([write, commit, read], False),
         ([write, rollback, read], False),
         ([write_in_failed_savepoint], False),
+        ([write, fail_to_flush], False),
     ]:
         caplog.clear()
         async with client.transaction() as tx, tx.enlist("bank", engine) as session, session:

@@ -45,6 +45,7 @@ from outlast.participants.operations import Operations
 from outlast.participants.postgres import PostgresManager
 from outlast.participants.server import start
 from outlast.participants.settings import ServerSettings
+from outlast.participants.sqlalchemy import other_connections
 from tests.support.application_contract import Gate
 from tests.support.nodes import RunningNode
 from tests.support.waiting import wait_until
@@ -803,3 +804,53 @@ async def test_closing_a_session_with_uncommitted_work_logs_an_alarm(shop: Shop,
     [alarm] = alarms(caplog)
     assert f"{gid} has committed without some of its work" in alarm
     assert shop.tea == 10
+
+
+async def test_a_retry_after_a_session_was_closed_by_an_exception_logs_no_alarm(shop: Shop, caplog) -> None:
+    def view(engine: Engine) -> None:
+        with shop.client.transaction() as tx, tx.enlist("shop", engine) as session:
+            for fails in (True, False):
+                with suppress(KeyError), session:
+                    session.execute(text("UPDATE stock SET available = available - 1"))
+                    if fails:
+                        raise KeyError("mine")
+                    session.commit()
+
+    with shop.engine() as engine:
+        await in_thread(view, engine)
+    assert (shop.tea, alarms(caplog)) == (9, [])
+
+
+async def test_a_second_session_on_the_enlisted_connection_is_reported(shop: Shop, caplog) -> None:
+    def view(engine: Engine) -> None:
+        with shop.client.transaction() as tx, tx.enlist("shop", engine) as session:
+            session.get(Stock, "tea")
+            assert "a second session" not in caplog.text
+            with Session(session.get_bind()) as second:
+                second.get(Stock, "tea")
+
+    other_connections._warn_of_second_session.cache_clear()
+    with shop.engine() as engine:
+        await in_thread(view, engine)
+    assert "a second session is using the connection of an enlisted session" in caplog.text
+
+
+async def test_work_does_not_commit_after_psycopg_has_rejected_its_rollback(shop: Shop) -> None:
+    def view(pool: ConnectionPool) -> None:
+        aborted = pytest.raises(TransactionAborted, match=r"rollback\(\) was called")
+        with aborted, shop.client.transaction() as tx, tx.enlist("shop", pool) as enlisted:
+            with pytest.raises(psycopg.ProgrammingError) as caught:
+                enlisted.commit()
+            assert "outside that block" in caught.value.__notes__[0]
+            with suppress(KeyError), enlisted:  # psycopg only logs the error from its rollback
+                enlisted.execute("UPDATE stock SET available = 0")
+                raise KeyError("mine")
+        assert shop.tea == 10
+        with shop.client.transaction() as tx, tx.enlist("shop", pool) as same:
+            assert same is enlisted
+            same.execute("UPDATE stock SET available = 9")
+        assert vars(same).keys().isdisjoint({"commit", "rollback"})
+
+    with ConnectionPool(shop.dsn, min_size=1, max_size=1, open=True) as pool:
+        await in_thread(view, pool)
+    assert shop.tea == 9
