@@ -66,9 +66,9 @@ def _flask_view_raised(_application: object, exception: BaseException, **_detail
 
 def _flask_view_responded(_application: object, response: Any, **_details: object) -> None:
     # Flask does not announce an exception that a catch-all error handler has dealt with.
-    if response.status_code >= HTTPStatus.INTERNAL_SERVER_ERROR:
+    if response.status_code == HTTPStatus.INTERNAL_SERVER_ERROR:
         for watch in _watches.get():
-            watch.note(f"responded with status {response.status_code}")
+            watch.note("responded with status 500")
 
 
 _RECEIVERS: Final[dict[tuple[str, str], Callable[..., None]]] = {
@@ -83,6 +83,8 @@ _connected: set[tuple[str, str]] = set()
 def _connect() -> None:
     """Subscribes to the signals of the frameworks that the application has imported."""
     for module, name in _RECEIVERS.keys() - _connected:
-        if (signal := getattr(sys.modules.get(module), name, None)) is not None:
+        signal: Any = getattr(sys.modules.get(module), name, None)
+        # Without the package blinker, Flask before 2.3 has placeholder signals, whose `connect` raises an exception.
+        if hasattr(signal, "receivers"):
             signal.connect(_RECEIVERS[module, name])
             _connected.add((module, name))

@@ -21,7 +21,6 @@ from typing import Any, Final, Self
 
 from .adapters import sync_work_on
 from .coroutines import run_now
-from .early_responses import ResponseWatch, is_in_anyio_thread
 from .errors import Unavailable
 from .failed_views import ViewWatch
 from .prepare_watchdog import PrepareWatchdog
@@ -79,9 +78,8 @@ class SyncTransaction:
         self._unentered = UnenteredBlocks("with")
         self._unfinished = 0
         """The number of `enlist` blocks that are still open or exited with an exception."""
-        # The transaction's own watches are in the event loop, where they cannot see the caller's request.
+        # The transaction's own watch is in the event loop, where it cannot see the caller's request.
         self._views = ViewWatch(self.gid, lambda: bool(self._works))
-        self._response = ResponseWatch(self.gid)
 
     @property
     def result(self) -> TransactionResult:
@@ -212,7 +210,6 @@ class SyncTransaction:
         """Tells the branches the outcome, unless their hooks must wait. An exception in one does not skip the rest."""
         is_committed = self._transaction.is_committed
         self._views.stop(is_committed=is_committed)
-        self._response.stop(is_committed=is_committed, has_branches=bool(self._works))
         if is_committed and not self._transaction.is_ready_for_hooks:
             return
         with self._transaction.running_hooks(), ExitStack() as calls:
@@ -224,7 +221,7 @@ class SyncTransaction:
         if _current_thread() != self._thread:
             self._was_used_elsewhere = True
             error = RuntimeError("a transaction can only be used in the thread that began it")
-            if is_in_anyio_thread():
+            if threading.current_thread().name.startswith("AnyIO"):
                 error.add_note(
                     "FastAPI can run each synchronous dependency and the endpoint in a different thread: call "
                     "client.transaction() and tx.enlist() in the same function"

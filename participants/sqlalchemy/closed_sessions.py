@@ -44,10 +44,10 @@ class CloseWatch:
 
     def _executed(self, _connection: Connection, cursor: Any, statement: str, *_details: object) -> None:
         writer = self._session.get_nested_transaction() or self._session.get_transaction()
-        if writer is None or writer in self._writers:
+        # The ORM's queries are long, and are not worth parsing.
+        if writer is None or writer in self._writers or statement.startswith("SELECT"):
             return
-        # With RETURNING, the count may not be known until the rows have been fetched.
-        if is_write(statement) and (cursor.rowcount != 0 or cursor.description):
+        if cursor.rowcount != 0 and is_write(statement):
             self._writers.add(writer)
 
     def rolled_back(self, _session: Session, transaction: SessionTransaction) -> None:

@@ -40,6 +40,7 @@ FOLLOW = {
     "mariadb": "CHANGE MASTER TO master_host = '127.0.0.1', master_port = {}, master_user = 'copy',"
     " master_password = 'copy', master_use_gtid = slave_pos",
     "mysql": "CHANGE REPLICATION SOURCE TO source_host = '127.0.0.1', source_port = {}, source_user = 'copy',"
+    " source_heartbeat_period = 0.5,"  # an idle source notices a stopped replica only when a heartbeat fails
     " source_password = 'copy', get_source_public_key = 1, source_auto_position = 1",
 }
 

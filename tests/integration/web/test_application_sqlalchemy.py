@@ -194,8 +194,12 @@ async def test_closing_a_session_logs_an_alarm_only_if_that_loses_work(
         with pytest.raises(IntegrityError):
             await session.flush()
 
+    async def delete(session: AsyncSession, name: str) -> None:
+        statement = sqlalchemy.delete(Account).where(Account.name == name)
+        await session.execute(statement.returning(Account.name) if engine.dialect.delete_returning else statement)
+
     async def write_nothing(session: AsyncSession) -> None:
-        await session.execute(sqlalchemy.delete(Account).where(Account.name == "nobody"))
+        await delete(session, "nobody")
 
     async def read(session: AsyncSession) -> None:
         await session.scalars(select(Account).with_for_update())
@@ -216,6 +220,7 @@ async def test_closing_a_session_logs_an_alarm_only_if_that_loses_work(
         ([add, flush], True),
         ([write], True),
         ([write_as_text], True),
+        ([lambda session: delete(session, "cy")], True),
         ([write_in_savepoint], True),
         ([write, write_in_failed_savepoint], True),
         ([write, commit, write], True),

@@ -5,6 +5,7 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
@@ -42,7 +43,6 @@ class Shop:
 @pytest.fixture
 async def shop(dsn: str, node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
     monkeypatch.setattr(early_responses, "_warned_routes", set())
-    monkeypatch.setattr(early_responses, "_harmless_generators", set())
     async with asyncpg.create_pool(dsn, min_size=1) as pool, Client([node.url]) as client:
         await pool.execute("CREATE TABLE orders(number int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
         settings = ServerSettings(coordinators=(node.url,))
@@ -99,9 +99,8 @@ def with_dependency(shop: Shop, kind: str, **options: Any) -> FastAPI:
     return application
 
 
-@pytest.mark.parametrize("kind", ["async", "sync"])
-async def test_a_dependency_that_commits_after_the_response_is_reported_once(shop, kind, caplog) -> None:
-    assert await post(with_dependency(shop, kind), 0, 1, 2) == [409, 200, 200]
+async def test_a_dependency_that_commits_after_the_response_is_reported_once(shop, caplog) -> None:
+    assert await post(with_dependency(shop, "async"), 0, 1, 2) == [409, 200, 200]
     assert await shop.orders() == [1, 2]
     [(level, message)] = reports(caplog)
     assert level == logging.WARNING
@@ -109,10 +108,9 @@ async def test_a_dependency_that_commits_after_the_response_is_reported_once(sho
     assert 'scope="function"' in message
 
 
-@pytest.mark.parametrize("kind", ["async", "sync"])
 @pytest.mark.parametrize("number", [13, 14])
-async def test_an_abort_after_the_response_logs_an_alarm(shop, kind, number, caplog) -> None:
-    assert await post(with_dependency(shop, kind), number) == [200]
+async def test_an_abort_after_the_response_logs_an_alarm(shop, number, caplog) -> None:
+    assert await post(with_dependency(shop, "async"), number) == [200]
     assert await shop.orders() == []
     [(level, message)] = reports(caplog)
     assert level == logging.ERROR
@@ -216,6 +214,14 @@ async def test_flask_middleware_that_commits_the_work_of_a_failed_view_logs_an_a
     [(level, message)] = reports(caplog)
     assert level == logging.ERROR
     assert ("responded with status 500" if has_handler else "raised ZeroDivisionError") in message
+
+
+async def test_a_block_works_under_an_old_flask_without_signals(shop, monkeypatch) -> None:
+    monkeypatch.setattr(failed_views, "_connected", set())
+    monkeypatch.setattr(flask.signals, "request_finished", SimpleNamespace(connect=pytest.fail))
+    async with shop.client.transaction() as tx:
+        pass
+    assert tx.result.committed
 
 
 async def test_middleware_can_record_a_failure_that_left_no_work_in_its_transaction(shop, caplog) -> None:
