@@ -6,6 +6,7 @@ psycopg's own `with connection:` does, and the work that it meant to undo would 
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 
 _ADVICE: Final = (
@@ -13,35 +14,46 @@ _ADVICE: Final = (
     "abort, or use connection.transaction() to undo a part of the work. Put any `with connection:` outside that block"
 )
 
+_IN_TRANSACTION: Final = 2
+"""libpq's status of a transaction that has not failed."""
+
 
 class ConnectionGuard:
-    """is_rollback_requested: the application has called `rollback()`, so its work must not commit."""
+    """is_rollback_requested: a `rollback()` was rejected, so the branch has work that must not commit."""
 
     is_rollback_requested = False
 
     @contextmanager
     def watching(self, connection: Any) -> Iterator[None]:
         """Guards `connection` within the block."""
-        commit, rollback = connection.commit, connection.rollback
-
-        def guarded_rollback() -> None:
-            self.is_rollback_requested = True
-            _explained(rollback)
-
-        replacements = {"commit": lambda: _explained(commit), "rollback": guarded_rollback}
+        replacements = {
+            "commit": partial(_explained, connection.commit),
+            "rollback": partial(self._roll_back, connection, connection.rollback),
+        }
         own = {name: method for name, method in vars(connection).items() if name in replacements}
         vars(connection).update(replacements)
         try:
             yield
         finally:
             for name in replacements:
-                del vars(connection)[name]
+                vars(connection).pop(name, None)
             vars(connection).update(own)
 
+    def _roll_back(self, connection: Any, rollback: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        try:
+            return _explained(rollback, *arguments, **options)
+        except Exception:
+            # Inside a savepoint, the error normally rolls that savepoint back. After a failed statement, the branch
+            # cannot be prepared unless the application returns to a savepoint. pandas relies on both.
+            is_in_savepoint = getattr(connection, "_num_transactions", 1) > 1
+            if connection.info.transaction_status == _IN_TRANSACTION and not is_in_savepoint:
+                self.is_rollback_requested = True
+            raise
 
-def _explained(method: Callable[[], None]) -> None:
+
+def _explained(method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
     try:
-        method()
+        return method(*arguments, **options)
     except Exception as error:
         error.add_note(_ADVICE)
         raise

@@ -7,20 +7,22 @@ also a valid way to discard work.
 
 import logging
 import sys
-from collections.abc import Callable
-from functools import partial
+from functools import cache, wraps
 from typing import Any, Final
+from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session, SessionTransaction
 
+from ..calls.patching import Method, wrap_method
 from ..calls.session_watch import unsaved_class
 from ..calls.write_recognition import is_write
 from .connection_events import listen_on
 
 _log = logging.getLogger(__name__)
 
-CLOSING_METHODS: Final = ("close", "reset")
+_watches: Final["WeakKeyDictionary[Session, ref[CloseWatch]]"] = WeakKeyDictionary()
+"""The values are weak too, because a watch refers to its session."""
 
 
 class CloseWatch:
@@ -35,12 +37,16 @@ class CloseWatch:
         self._outer_error = sys.exception()
         """The exception, if any, whose handler contains the whole branch."""
 
-    def start(self, connection: Connection, gid: str) -> dict[str, Callable[[], None]]:
-        """Returns the methods that the session must use in place of its `CLOSING_METHODS`."""
+    def start(self, connection: Connection, gid: str) -> None:
+        """Watches the session until `stop`."""
+        _watch_closing()
         listen_on(connection, "after_cursor_execute", self._executed)
         self._gid = gid
-        names = [name for name in CLOSING_METHODS if hasattr(self._session, name)]  # `reset` needs SQLAlchemy 2.0.22
-        return {name: partial(self._close, getattr(self._session, name)) for name in names}
+        _watches[self._session] = ref(self)
+
+    def stop(self) -> None:
+        """Call this when the session leaves the branch."""
+        _watches.pop(self._session, None)
 
     def _executed(self, _connection: Connection, cursor: Any, statement: str, *_details: object) -> None:
         writer = self._session.get_nested_transaction() or self._session.get_transaction()
@@ -54,14 +60,14 @@ class CloseWatch:
         """A listener for `after_soft_rollback`."""
         self._writers = {writer for writer in self._writers if not _is_within(writer, transaction)}
 
-    def _close(self, close: Callable[[], None]) -> None:
+    def note_closing(self) -> None:
+        """Call this before the session discards its work."""
         current = self._session.get_transaction()
         has_written = current is not None and any(_is_within(writer, current) for writer in self._writers)
         # After a failure, nobody expects the changes to be saved, and a retry may repeat them.
         has_failed = not self._session.is_active or sys.exception() not in (None, self._outer_error)
         if not has_failed and (has_written or unsaved_class(self._session) is not None):
             self._has_lost_work = True
-        close()
 
     def report(self, engine: Engine) -> None:
         """Call this once the transaction has committed."""
@@ -79,3 +85,19 @@ def _is_within(inner: SessionTransaction | None, outer: SessionTransaction) -> b
     while inner is not None and inner is not outer:
         inner = inner.parent
     return inner is not None
+
+
+@cache
+def _watch_closing() -> None:
+    """Wraps the base class's method, so that a subclass's `close` can still commit before it calls that method."""
+
+    def reporting(close: Method) -> Method:
+        @wraps(close)
+        def run(session: Session, *arguments: Any, **options: Any) -> Any:
+            if (reference := _watches.get(session)) is not None and (watch := reference()) is not None:
+                watch.note_closing()
+            return close(session, *arguments, **options)
+
+        return run
+
+    wrap_method(Session, "close", reporting)

@@ -30,7 +30,7 @@ from sqlalchemy.orm import (
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.orm.collections import collection_adapter
 
-from .closed_sessions import CLOSING_METHODS, CloseWatch
+from .closed_sessions import CloseWatch
 from .connection_events import listen_on
 from .engine_setup import report_unrepeated_listeners
 from .local_settings import watch_local_settings
@@ -119,7 +119,8 @@ class JoinedSession:
         }
         self._settings = {name: getattr(self.session, name) for name in joined}
         # Some sessions, such as Flask-SQLAlchemy's, ignore `bind`.
-        vars(self.session).update(joined, get_bind=get_bind, **self._closing.start(connection, gid))
+        vars(self.session).update(joined, get_bind=get_bind)
+        self._closing.start(connection, gid)
         self._listeners = [
             ("after_begin", check),
             ("after_commit", self._committed_by_application),
@@ -168,8 +169,8 @@ class JoinedSession:
             while self._listeners:
                 event.remove(self.session, *self._listeners.pop())
             vars(self.session).update(self._settings)
-            for name in ("get_bind", *CLOSING_METHODS):
-                vars(self.session).pop(name, None)
+            vars(self.session).pop("get_bind", None)
+            self._closing.stop()
 
     def complete(self, *, may_expire: bool) -> None:
         """Finishes the session's commit, now that the transaction is committed. Raises what a hook raises.

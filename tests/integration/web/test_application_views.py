@@ -796,7 +796,6 @@ async def test_closing_a_session_with_uncommitted_work_logs_an_alarm(shop: Shop,
         with shop.client.transaction() as tx, tx.enlist("shop", scoped) as session:
             session.execute(text("UPDATE stock SET available = 0"))
             scoped.remove()  # as Flask-SQLAlchemy does at the end of a request
-        assert "close" not in vars(session)
         return tx.gid
 
     with shop.engine() as engine:
@@ -854,3 +853,38 @@ async def test_work_does_not_commit_after_psycopg_has_rejected_its_rollback(shop
     with ConnectionPool(shop.dsn, min_size=1, max_size=1, open=True) as pool:
         await in_thread(view, pool)
     assert shop.tea == 9
+
+
+async def test_a_rejected_rollback_is_harmless_if_a_savepoint_undoes_the_work(shop: Shop) -> None:
+    def view() -> None:
+        with shop.psycopg() as source, shop.client.transaction() as tx, tx.enlist("shop", source):
+            source.execute("UPDATE stock SET available = 9")
+            with pytest.raises(psycopg.ProgrammingError), source.transaction():
+                source.execute("UPDATE stock SET available = 0")
+                source.rollback()
+            source.execute("SAVEPOINT optional")
+            with pytest.raises(psycopg.errors.UndefinedTable):
+                source.execute("SELECT FROM discounts")
+            with pytest.raises(psycopg.ProgrammingError):
+                source.rollback()  # as pandas does after a failed query
+            source.execute("ROLLBACK TO SAVEPOINT optional")
+
+    await in_thread(view)
+    assert shop.tea == 9
+
+
+async def test_a_session_whose_close_commits_first_logs_no_alarm(shop: Shop, caplog) -> None:
+    class Saving(Session):
+        def close(self, *, commit: bool = False) -> None:
+            if commit:
+                self.commit()
+            super().close()
+
+    def view(engine: Engine) -> None:
+        with shop.client.transaction() as tx, tx.enlist("shop", Saving(engine)) as session:
+            session.execute(text("UPDATE stock SET available = 9"))
+            session.close(commit=True)
+
+    with shop.engine() as engine:
+        await in_thread(view, engine)
+    assert (shop.tea, alarms(caplog)) == (9, [])
