@@ -19,9 +19,10 @@ _IN_TRANSACTION: Final = 2
 
 
 class ConnectionGuard:
-    """is_rollback_requested: a `rollback()` was rejected, so the branch has work that must not commit."""
+    """Guards the connection of one branch."""
 
     is_rollback_requested = False
+    """A `rollback()` was rejected, so the branch has work that must not commit."""
 
     @contextmanager
     def watching(self, connection: Any) -> Iterator[None]:
