@@ -28,7 +28,7 @@ from ..operations import Refuse
 from ..prepared.branch_rows import KeyTaken
 from ..prepared.connection import Dialect
 from ..prepared.connection_queue import Rank
-from ..prepared.local_transactions import ENDED_BY_OPERATION, Transactions, Work
+from ..prepared.local_transactions import ENDED_BY_OPERATION, Transactions, Work, WritesCommitted
 from .branch import MariaDbBranch
 from .connections import Connections
 from .errors import CHANGED, HELD, LOST, NO_SAVEPOINT, code_of, is_loss, refusal, said
@@ -54,8 +54,14 @@ class MariaDbTransactions(Transactions):
         return await self._runner.run(key, expires_s, transaction, partial(self._work, key, work), rank=rank)
 
     async def _work(self, key: BranchId, work: Work[_T], session: Session, within_s: float) -> _T:
-        result, changes = await self._operate(key, work, session, within_s)
-        await self._commit(key, changes, session)
+        branch = MariaDbBranch(*key, session)
+        result, changes = await self._operate(key, work, branch, session, within_s)
+        try:
+            await self._commit(key, changes, session)
+        except Refuse as error:
+            if error.reason == ENDED_BY_OPERATION and branch.wrote_after_call:
+                raise WritesCommitted from error
+            raise
         return result
 
     async def store(self, key: BranchId, expires_s: float, *changes: str) -> None:
@@ -67,10 +73,9 @@ class MariaDbTransactions(Transactions):
         await self._runner.run(key, expires_s, _Plain(self._settings, ""), store)
 
     async def _operate(
-        self, key: BranchId, work: Work[_T], session: Session, within_s: float
+        self, key: BranchId, work: Work[_T], branch: MariaDbBranch, session: Session, within_s: float
     ) -> tuple[_T, Sequence[str]]:
         """Like `Runner.operate`, but also detects a failed operation that had already ended the transaction."""
-        branch = MariaDbBranch(*key, session)
         try:
             return await self._runner.operate(session, branch, partial(work, branch, session, within_s))
         except Refuse as error:

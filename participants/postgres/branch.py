@@ -10,6 +10,7 @@ from ..calls.rollbacks import RollbackGuard
 from ..calls.running import used_too_late
 from ..calls.sql_text import require_sql_text
 from ..calls.tracking import block, lend, statement
+from ..calls.write_recognition import may_write
 from ..events.event import Publishes
 from ..manager import BranchId
 from .advisory_locks import report_session_lock
@@ -59,6 +60,7 @@ class PostgresBranch(Publishes):
         "notifies",
         "parameters",
         "wrote",
+        "wrote_outside",
     )
 
     def __init__(
@@ -68,6 +70,8 @@ class PostgresBranch(Publishes):
         self.gid, self.branch, self._connection = gid, branch, connection
         self.wrote = False
         """The branch is known to have changed data. If this is false, the database is asked."""
+        self.wrote_outside = False
+        """The operation has ended its transaction, and then run a statement that may have written."""
         self.leaves = False
         """The branch may leave advisory locks, prepared statements or codecs, which outlive the transaction."""
         self.locks = False
@@ -198,7 +202,9 @@ class PostgresBranch(Publishes):
         return self._unused and _COMES_FIRST.match(query) is not None
 
     def note_side_effects(self, query: str) -> None:
-        """For adapters: records whether `query` may take explicit locks, or leave state on the connection."""
+        """For adapters: records whether `query` may take explicit locks, or have effects that outlive the branch."""
+        if not self._connection.is_in_transaction() and may_write(query):
+            self.wrote_outside = True
         text = query.lower()
         if "advisory_lock" in text or "prepare " in text or "deallocate" in text:
             self.leaves = True

@@ -28,7 +28,7 @@ from ..operations import Refuse, refusal_of
 from ..prepared.branch_rows import KeyTaken
 from ..prepared.connection import Dialect
 from ..prepared.connection_queue import Busy, Rank
-from ..prepared.local_transactions import ENDED_BY_OPERATION
+from ..prepared.local_transactions import ENDED_BY_OPERATION, WritesCommitted
 from ..prepared.lock_watch import LockWatch
 from ..prepared.outbox import publication
 from ..prepared.settings import PreparedSettings, time_to_work_s
@@ -168,7 +168,7 @@ class Runner:
                     await self._require_own(connection, session, about)
                 raise
             branch.end()
-            await self._require_own(connection, session, about)
+            await self._require_own(connection, session, about, wrote_outside=branch.wrote_outside)
             if branch.events:
                 # Inserted last, when the branch holds its locks, so that event numbers follow the commit order.
                 # The operation's role may lack the privilege, but its deferred triggers have yet to run.
@@ -233,7 +233,7 @@ class Runner:
             # In a failed transaction, PREPARE TRANSACTION and COMMIT succeed with the tag ROLLBACK.
             raise Refuse("failed_transaction: the operation continued after an error in its transaction")
 
-    async def _require_own(self, connection: Any, session: str, about: str) -> None:
+    async def _require_own(self, connection: Any, session: str, about: str, *, wrote_outside: bool = False) -> None:
         """Raises `Refuse` if the operation has ended its branch's transaction, and so may have committed some work.
 
         Also raises `Refuse` if the operation has silently lost the connection, in which case its work is rolled back.
@@ -259,7 +259,7 @@ class Runner:
             "alarm, although neither commits anything",
             about,
         )
-        raise Refuse(ENDED_BY_OPERATION)
+        raise WritesCommitted if wrote_outside else Refuse(ENDED_BY_OPERATION)
 
     async def _roll_back(self, connection: Any) -> None:
         if connection.is_closed() or not connection.is_in_transaction():

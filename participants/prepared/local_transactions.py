@@ -20,6 +20,16 @@ tables with which the transaction ends.
 """
 
 
+class WritesCommitted(Refuse):
+    """The operation went on writing after its transaction had ended, and returned as if it had succeeded.
+
+    The database has committed those writes one by one, so the operation must not run again.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(ENDED_BY_OPERATION)
+
+
 class Transactions(ABC):
     """The local transactions of one database.
 

@@ -15,6 +15,7 @@ round, because an insert that started earlier may still be running until then.
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from outlast.coordinator.protocol.messages import Answer, Do, Gid, Pending, StepRequest, Undo
@@ -28,6 +29,7 @@ from ..rules.step import Reaction, Sagas, StepRecord, StepState, StepWork, finis
 from ..step_outcomes import finish_refused, has_outside_effects
 from .branch_rows import KeyTaken
 from .database import NUMBER_LIMIT
+from .local_transactions import ENDED_BY_OPERATION, WritesCommitted
 from .settings import PreparedSettings
 from .step_database import DOING, UNDOING, StepDatabase
 
@@ -139,6 +141,8 @@ class Steps:
     async def _done(
         self, gid: Gid, message: StepRequest, stored: StepRecord, begun: StepRecord, expires_s: float
     ) -> StepRecord:
+        if stored.reason == ENDED_BY_OPERATION:
+            raise Refuse(ENDED_BY_OPERATION)
         key, payload = BranchId(message.gid, message.branch), begun.payload or b"null"
         is_retry = stored.state is StepState.BEGUN
         if stored.state is StepState.UNKNOWN and has_outside_effects(self._operations, begun.kind, payload):
@@ -167,6 +171,9 @@ class Steps:
         except Refuse as error:
             reaction = finish_refused(self._operations, stored, message, error, is_retry=is_retry)
             if isinstance(reaction.answer, Pending):  # after a halt, even a retryable refusal is final
+                if isinstance(error, WritesCommitted):
+                    # The step stays begun, because a restore takes a refused step as evidence that the saga aborted.
+                    await self._keep(gid, key.branch, stored, replace(begun, reason=ENDED_BY_OPERATION))
                 raise
         await self._keep(gid, key.branch, stored, reaction.record)
         return reaction.record

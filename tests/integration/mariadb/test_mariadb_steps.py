@@ -89,6 +89,25 @@ async def test_an_undo_that_ends_its_transaction_is_not_repeated_for_ever(bench,
     assert await bench.balance("ann") == 101
 
 
+@pytest.mark.parametrize("body", ["COMMIT", "ROLLBACK"])
+async def test_a_retry_step_that_ends_its_transaction_does_not_repeat_its_writes(bench, body):
+    pay = "UPDATE account SET balance = balance - 1 WHERE name = 'ann'"
+    await bench.sql(f"CREATE PROCEDURE finish() BEGIN {body}; END")
+    gid = bench.gid()
+    for _ in range(3):
+        answer = await do(bench, gid, kind="retry", op="sql", statements=["CALL finish()", pay])
+        assert answer.reason.startswith("transaction_ended")
+    assert await bench.balance("ann") == 99
+
+
+async def test_a_retry_step_whose_procedure_only_rolls_back_is_retried(bench):
+    await bench.sql(WITHDRAW)
+    gid = bench.gid()
+    assert isinstance(await do(bench, gid, kind="retry", op="sql", statements=["CALL withdraw(60)"]), Pending)
+    assert await do(bench, gid, kind="retry", op="sql", statements=["CALL withdraw(10)"]) == done(gid, None)
+    assert await bench.balance("ann") == 90
+
+
 async def test_a_procedure_that_rolls_back_is_refused_in_a_saga_and_in_a_two_phase_commit(bench):
     await bench.sql(WITHDRAW)
     step = await do(bench, bench.gid(), op="sql", statements=["CALL withdraw(60)"])

@@ -162,6 +162,24 @@ async def test_an_operation_that_ends_its_transaction_is_detected_and_not_retrie
     assert await bench.balance("ann") == (99 if "COMMIT" in end else 100)
 
 
+@pytest.mark.parametrize("end", ["ROLLBACK", "COMMIT"])
+async def test_a_retry_step_that_ends_its_transaction_does_not_repeat_its_writes(bench, end):
+    gid, statements = bench.gid(), [end, "UPDATE account SET balance = balance - 1"]
+    async with another(bench) as other:
+        for on in (None, None, other):
+            answer = await do(bench, gid, kind="retry", on=on, op="sql", statements=statements)
+            assert answer.reason.startswith("transaction_ended")
+    assert await bench.balance("ann") == 99
+
+
+@pytest.mark.parametrize("afterwards", [[], ["SELECT 1"], [UPDATE, "SELECT 1 / 0"]])
+async def test_a_retry_step_that_rolls_back_is_retried_if_it_writes_no_more_or_raises(bench, afterwards):
+    gid = bench.gid()
+    answer = await do(bench, gid, kind="retry", op="sql", statements=[UPDATE, "ROLLBACK", *afterwards])
+    assert isinstance(answer, Pending)
+    assert await do(bench, gid, kind="retry", op="sql", statements=["SELECT 1"]) == done(gid, None)
+
+
 @pytest.mark.parametrize(
     "ends",
     [
