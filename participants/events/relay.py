@@ -23,6 +23,7 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from functools import partial
 from http import HTTPStatus
 from itertools import chain
@@ -157,6 +158,8 @@ class Relay:
         self._tasks: set[asyncio.Task[Any]] = set()
         self.census = Census({}, {})
         """The statistics of the last full scan."""
+        self._stranded: AbstractSet[str] = frozenset()
+        """The unregistered subscribers whose queued events have been reported."""
         self.unheard: Collection[str] = ()
         """The topics that have events but no subscriber."""
         self.trouble: str | None = None
@@ -295,7 +298,7 @@ class Relay:
         """Counts the events and looks up their subscribers. Returns the reason if no event can be delivered."""
         self.census = census = await self._outbox.census()
         if not census.published and not census.waiting:
-            self.unheard = ()
+            self.unheard, self._stranded = (), frozenset()
             await self._expire(census)
             return None
         if self._settings.name is None or not self._settings.coordinators:
@@ -312,6 +315,7 @@ class Relay:
                 UNHEARD_S / 86_400,
             )
         self.unheard = unheard
+        await self._report_stranded(census)
         await self._expire(census)
         for listener in census.waiting:
             if listener in self._registered:
@@ -327,6 +331,30 @@ class Relay:
                         self._release(listener, event)
                 way.after, way.news = 0, True
         return None
+
+    async def _report_stranded(self, census: Census) -> None:
+        """Logs an alarm for each subscriber that was unregistered while events were still queued for it."""
+        if self._unregistered_in(census) - self._stranded:
+            await self._ask_who_listens(certain=True)  # a deposed leader may not know a recent registration
+        stranded = self._unregistered_in(census)
+        for listener in sorted(stranded - self._stranded):
+            _log.error(
+                "ALARM: %d events are queued for %s, which is not registered. Register that name again to deliver "
+                "them. Otherwise, they will be deleted after %d days",
+                census.waiting[listener].events,
+                listener,
+                UNHEARD_S / 86_400,
+            )
+        self._stranded = stranded
+
+    def _unregistered_in(self, census: Census) -> AbstractSet[str]:
+        """The subscribers that have queued events, but are not registered."""
+        return census.waiting.keys() - self._registered if self._is_registered else frozenset()
+
+    @property
+    def _is_registered(self) -> bool:
+        """Whether the cluster knows this service. If not, the cluster may be new, or the wrong one."""
+        return self._settings.name in self._registered
 
     async def _expire(self, census: Census) -> None:
         """Deletes events that have had no subscriber for `UNHEARD_S`."""
@@ -348,11 +376,10 @@ class Relay:
             _gave_up(f"for {listener}", await self._outbox.give_up(listener=listener, before=before))
 
     def _observe_absences(self, census: Census) -> None:
-        # A cluster that does not even know this service may be new, or the wrong one.
-        known = self._settings.name in self._registered
         now_s = asyncio.get_running_loop().time()
-        self._topics_without_subscriber.observe(census.published.keys() - self._listeners if known else (), now_s)
-        self._unregistered.observe(census.waiting.keys() - self._registered if known else (), now_s)
+        topics = census.published.keys() - self._listeners if self._is_registered else ()
+        self._topics_without_subscriber.observe(topics, now_s)
+        self._unregistered.observe(self._unregistered_in(census), now_s)
 
     async def _ask_who_listens(self, *, certain: bool = False) -> None:
         """Fetches the participants and their topics. With `certain`, even the latest registrations are included."""

@@ -340,6 +340,20 @@ def test_old_events_are_deleted_after_a_long_time_without_a_subscriber(caplog: p
     play(main)
 
 
+def test_events_queued_for_an_unregistered_subscriber_cause_one_alarm(caplog: pytest.LogCaptureFixture) -> None:
+    async def main(world: World) -> None:
+        await world.services("one")
+        outbox = world.orders.outbox
+        outbox.delivery[next(outbox.numbers), "stock"] = Row("placed", "7", time.time())
+        await asyncio.sleep(MINUTE_S)
+        assert said(caplog, "ALARM: 1 events are queued for stock, which is not registered") == 1
+        await world.register("one", "stock", "placed")
+        await world.delivered(1)
+        assert len(caplog.records) == 1
+
+    play(main)
+
+
 @pytest.mark.usefixtures("short_retention")
 def test_events_are_kept_while_the_cluster_does_not_know_their_publisher() -> None:
     async def main(world: World) -> None:
