@@ -145,7 +145,7 @@ def request_from_wire(call: object, body: object) -> tuple[Request, Stamp]:
     # The name is used as a database key and in logs, so it must not contain control characters or lone surrogates.
     if not isinstance(branch, str) or not 0 < len(branch) <= 128 or not branch.isprintable():
         raise Malformed("branch must be a string of 1 to 128 printable characters")
-    epoch, trace = _count(body.get("epoch"), "epoch"), body.get(TRACEPARENT)
+    epoch, trace = _epoch_in(body), body.get(TRACEPARENT)
     state = None
     if trace is not None:
         trace, state = traceparent_in(trace), tracestate_in(body.get(TRACESTATE))
@@ -179,6 +179,14 @@ def request_from_wire(call: object, body: object) -> tuple[Request, Stamp]:
     if call == "do":
         return _do_from_wire(gid, branch, payload, body), stamp
     return Prepare(gid=gid, branch=branch, payload=payload), stamp
+
+
+def _epoch_in(body: dict[str, Any]) -> int:
+    """Validate the leader's epoch. Raises `Malformed`.
+
+    The limit is the same as for gids. A participant that stored a higher epoch would reject every usable one for good.
+    """
+    return _count(body.get("epoch"), "epoch", _GID_EPOCH_LIMIT - 1)
 
 
 def gid_in(text: object, name: str) -> Gid:
@@ -235,7 +243,7 @@ def open_sagas_from_wire(body: object) -> tuple[str, int, int, frozenset[int]]:
     if not isinstance(numbers, list):
         raise Malformed("open must be a list of integers")
     still = frozenset([_count(number, "each item of open") for number in numbers])
-    return cluster, _count(body.get("epoch"), "epoch"), _count(body.get("floor"), "floor"), still
+    return cluster, _epoch_in(body), _count(body.get("floor"), "floor"), still
 
 
 def answer_to_wire(message: Request, answer: Answer) -> tuple[int, dict[str, Any]]:

@@ -381,7 +381,7 @@ GIDS = st.builds(
     Gid, st.sampled_from(["m", "a-b"]), st.integers(0, (NUMBER_LIMIT >> 40) - 1), st.integers(0, 10**12 - 1)
 ).map(str)
 BRANCHES = st.text(min_size=1, max_size=128).filter(str.isprintable)
-EPOCHS = st.integers(0, NUMBER_LIMIT)
+EPOCHS = st.integers(0, (NUMBER_LIMIT >> 40) - 1)
 STAMPS = st.builds(Stamp, epoch=EPOCHS, floor=st.none() | GIDS)
 PREPARES = st.builds(Prepare, gid=GIDS, branch=BRANCHES, payload=JSON.map(json_utf8))
 PREPARE_STAMPS = st.builds(
@@ -421,7 +421,7 @@ GOOD = {"gid": GID, "branch": "a", "epoch": 1, "payload": {}, "deadline_ms": 5, 
         ({"branch": 5}, "branch"),
         ({"branch": "a\n"}, "branch"),
         ({"gid": f"m-{NUMBER_LIMIT >> 40}-1"}, "gid"),
-        ({"epoch": NUMBER_LIMIT + 1}, "epoch"),
+        ({"epoch": NUMBER_LIMIT >> 40}, "epoch"),
         ({"epoch": -1}, "epoch"),
         ({"epoch": True}, "epoch"),
         ({"epoch": 1.5}, "epoch"),
