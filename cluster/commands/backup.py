@@ -13,6 +13,7 @@ from typing import Any, BinaryIO, Final
 
 from outlast.coordinator.ledger.backup_file import CopyBroken, CopyHeader, CopyReader
 from outlast.coordinator.ledger.ledger import Ledger
+from outlast.coordinator.ledger.lost_range import EPOCH_USABLE_MAX
 from outlast.coordinator.ledger.record_codec import Newer
 from outlast.coordinator.reading.json_text import Malformed
 from outlast.participants.cli.argument_types import a_path
@@ -21,7 +22,7 @@ from ..atomic_files import place
 from ..http_client import ApiResponse, Caller, NotConnected, Unreachable, Unverified
 from ..local.process import ProcessTrouble
 from ..replication.log import NeedsNewer
-from ..response_checks import reconciliation
+from ..response_checks import fits, reconciliation
 from .nodes import add_nodes, with_nodes
 from .options import a_count, an_amount, show_examples
 from .terminal import FAILED, OK, UNKNOWN, USAGE, complain, print_json
@@ -219,6 +220,11 @@ _LOST_REGISTRATIONS: Final = (
     "cluster"
 )
 
+_UNUSABLE_EPOCH: Final = (
+    "warning: the restored cluster starts above epoch {}, but Outlast's own participants reject epochs above {} with "
+    "status 400. If you mistyped --above-epoch, empty the nodes, raise their generation, and restore the original "
+    "backup again (`outlast help BACKUP`)"
+)
 _EMPTY: Final = (
     "this backup has no transactions. That is normal if the cluster was idle when the backup was taken. However, if "
     "the nodes had started without their data before then, the backup contains the wrong cluster, and you need an "
@@ -304,6 +310,8 @@ async def _restore(arguments: argparse.Namespace, caller: Caller, header: CopyHe
         file=sys.stderr if arguments.json else sys.stdout,
         flush=True,
     )
+    if fits(answer.body, {"epoch_base": int}) and answer.body["epoch_base"] >= EPOCH_USABLE_MAX:
+        complain(_UNUSABLE_EPOCH.format(answer.body["epoch_base"], EPOCH_USABLE_MAX), OK)
     complain(f"{_cutoff(header)}. {_LOST_REGISTRATIONS}", OK)
     if header.newest is None:
         complain(_EMPTY, OK)

@@ -124,6 +124,15 @@ def next_generation(old: LocalCluster, folder: Path) -> LocalCluster:
     return LocalCluster(folder)
 
 
+async def test_a_restore_to_an_unusable_epoch_warns_on_the_command_line(tmp_path: Path) -> None:
+    file = tmp_path / "copy.outlast"
+    async with LocalCluster(tmp_path / "old") as old:
+        await outlast("backup", file, "--data", old.data, "--json")
+    async with next_generation(old, tmp_path / "new") as new:
+        options = ("--data", new.data, "--json", "--above-epoch", 5_000_000)
+        await outlast("restore", file, *options, warning="the restored cluster starts above epoch 5100000")
+
+
 async def test_a_backup_under_load_is_restored(tmp_path: Path) -> None:
     file = tmp_path / "copy.outlast"
     async with ShopWorld(tmp_path, seed=3) as world:
