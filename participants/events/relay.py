@@ -339,8 +339,8 @@ class Relay:
         stranded = self._unregistered_in(census)
         for listener in sorted(stranded - self._stranded):
             _log.error(
-                "ALARM: %d events are queued for %s, which is not registered. Register that name again to deliver "
-                "them. Otherwise, they will be deleted after %d days",
+                "ALARM: %d events are queued for %s, which is not registered. To deliver them, register that name "
+                "again, with its URL and topics. Otherwise, they will be deleted after %d days",
                 census.waiting[listener].events,
                 listener,
                 UNHEARD_S / 86_400,
