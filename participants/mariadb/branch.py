@@ -75,7 +75,6 @@ class MariaDbBranch(Publishes):
         "only_reads",
         "rollbacks",
         "writes",
-        "wrote_after_call",
     )
 
     def __init__(self, gid: str, branch: str, runs: Runs, rollbacks: RollbackCounter | None = None) -> None:
@@ -93,8 +92,6 @@ class MariaDbBranch(Publishes):
         """The number of statements so far that may have changed rows."""
         self.calls = False
         """Whether the operation has called a procedure."""
-        self.wrote_after_call = False
-        """Whether the operation has changed rows since its last call of a procedure."""
         self.leaves = False
         """Whether the session may hold state that the server does not report: user variables or named locks."""
         self._runs: Runs | None = runs
@@ -164,10 +161,6 @@ class MariaDbBranch(Publishes):
         except BaseException as error:
             self.failure = error
             raise
-        if word == "CALL":
-            self.wrote_after_call = False
-        elif self.calls and word in _WRITING_WORDS and changed:
-            self.wrote_after_call = True
         self._ids.note(sql, inserts=word in ("INSERT", "REPLACE"), changed=changed, generated=last_id)
         return changed, rows
 

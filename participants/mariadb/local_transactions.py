@@ -54,12 +54,11 @@ class MariaDbTransactions(Transactions):
         return await self._runner.run(key, expires_s, transaction, partial(self._work, key, work), rank=rank)
 
     async def _work(self, key: BranchId, work: Work[_T], session: Session, within_s: float) -> _T:
-        branch = MariaDbBranch(*key, session)
-        result, changes = await self._operate(key, work, branch, session, within_s)
+        result, changes = await self._operate(key, work, session, within_s)
         try:
             await self._commit(key, changes, session)
         except Refuse as error:
-            if error.reason == ENDED_BY_OPERATION and branch.wrote_after_call:
+            if error.reason == ENDED_BY_OPERATION and session.wrote_outside:
                 raise WritesCommitted from error
             raise
         return result
@@ -73,9 +72,10 @@ class MariaDbTransactions(Transactions):
         await self._runner.run(key, expires_s, _Plain(self._settings, ""), store)
 
     async def _operate(
-        self, key: BranchId, work: Work[_T], branch: MariaDbBranch, session: Session, within_s: float
+        self, key: BranchId, work: Work[_T], session: Session, within_s: float
     ) -> tuple[_T, Sequence[str]]:
         """Like `Runner.operate`, but also detects a failed operation that had already ended the transaction."""
+        branch = MariaDbBranch(*key, session)
         try:
             return await self._runner.operate(session, branch, partial(work, branch, session, within_s))
         except Refuse as error:

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import asyncmy.errors
 
+from ..calls.write_recognition import is_write
 from ..manager import unreachable
 from ..prepared.database import Misconfigured
 from .branch import Parameters
@@ -31,6 +32,8 @@ ONLY_READS: Final = "this {} server is read-only: point the DSN at the primary, 
 
 _RESET: Final = 0x1F
 """COM_RESET_CONNECTION."""
+_IN_TRANSACTION: Final = 0x1
+"""SERVER_STATUS_IN_TRANS."""
 _CHANGED: Final = 0x4000
 """SERVER_SESSION_STATE_CHANGED: in the status that comes with a result, because `session_track_state_change` is on."""
 
@@ -67,6 +70,8 @@ class Session:
         """The `Outcome` of the last `run`."""
         self.changed = False
         """Whether the session may hold state that the next operation must not see."""
+        self.wrote_outside = False
+        """Whether `run` has started a write outside a transaction since the last `begin`."""
         self.on_timeout: Callable[[], None] | None = None
         """Called when a statement is abandoned because the server has not answered in time."""
 
@@ -83,6 +88,8 @@ class Session:
 
     async def run(self, sql: str, parameters: Parameters = ()) -> tuple[int, int, Sequence[tuple[Any, ...]] | None]:
         """Runs one statement. Returns the changed row count, the last insert id, and the rows or None."""
+        if not self._connection.server_status & _IN_TRANSACTION and is_write(sql):
+            self.wrote_outside = True
         try:
             with TimeLimit(self._timeout_s):
                 cursor = self._connection.cursor()
@@ -115,6 +122,7 @@ class Session:
 
         The server would reject the work's writes itself, unless the user has a privilege such as CONNECTION_ADMIN.
         """
+        self.wrote_outside = False
         check = f"SELECT {READ_ONLY}, {await self.variables.any_set()}"
         ((read_only, has_variables),), changed = await self._run_all((check, *statements), self._timeout_s)
         await self.settled(read_only)

@@ -49,10 +49,12 @@ class PostgresBranch(Publishes):
         "_begin_again",
         "_connection",
         "_first_statement",
+        "_left_transaction",
         "_over",
         "_proxy",
         "_savepoints",
         "_unused",
+        "_wrote_after_leaving",
         "branch",
         "gid",
         "leaves",
@@ -71,7 +73,7 @@ class PostgresBranch(Publishes):
         self.wrote = False
         """The branch is known to have changed data. If this is false, the database is asked."""
         self.wrote_outside = False
-        """The operation has ended its transaction, and then run a statement that may have written."""
+        """The operation has ended its transaction, and may have committed a write since then."""
         self.leaves = False
         """The branch may leave advisory locks, prepared statements or codecs, which outlive the transaction."""
         self.locks = False
@@ -85,6 +87,9 @@ class PostgresBranch(Publishes):
         """The operation has run no statement yet, except for the savepoints of its sessions."""
         self._first_statement = ""
         """The SET TRANSACTION with which the operation began, if any."""
+        self._left_transaction = False
+        """The operation has ended the branch's transaction. It may have begun another one since."""
+        self._wrote_after_leaving = False
         self._over = False
         self._proxy: Any = None
         self._savepoints = Savepoints(self._live_connection, self.events)
@@ -203,8 +208,9 @@ class PostgresBranch(Publishes):
 
     def note_side_effects(self, query: str) -> None:
         """For adapters: records whether `query` may take explicit locks, or have effects that outlive the branch."""
-        if not self._connection.is_in_transaction() and may_write(query):
-            self.wrote_outside = True
+        self._check_transaction()
+        if self._left_transaction and may_write(query):
+            self._wrote_after_leaving = True
         text = query.lower()
         if "advisory_lock" in text or "prepare " in text or "deallocate" in text:
             self.leaves = True
@@ -217,6 +223,13 @@ class PostgresBranch(Publishes):
     def end(self) -> None:
         """Invalidates the branch after its operation has returned."""
         self._over = self.ended = True
+        self._check_transaction()
+
+    def _check_transaction(self) -> None:
+        """Between statements: notices that no transaction is open, in which case earlier writes may be committed."""
+        if not self._connection.is_closed() and not self._connection.is_in_transaction():
+            self._left_transaction = True
+            self.wrote_outside = self._wrote_after_leaving
 
     async def _run(self, method: str, query: str, arguments: tuple[Any, ...], rows: Sequence[Any]) -> Any:
         """Calls a method of the driver. rows: the same `arguments`, as rows of parameters."""

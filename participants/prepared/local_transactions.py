@@ -23,7 +23,7 @@ tables with which the transaction ends.
 class WritesCommitted(Refuse):
     """The operation went on writing after its transaction had ended, and returned as if it had succeeded.
 
-    The database has committed those writes one by one, so the operation must not run again.
+    The database may have committed those writes, so the operation must not run again.
     """
 
     def __init__(self) -> None:

@@ -46,6 +46,11 @@ _PRUNE_STEPS: Final = 16
 
 _NOTHING_TOLD: Final = Sagas()
 
+_NOT_RUN_AGAIN: Final = (
+    "transaction_ended: the operation may have written after its transaction ended, so it will not run again: "
+    "check the data, and resolve this step manually"
+)
+
 
 class Steps:
     """The steps of one manager."""
@@ -142,7 +147,7 @@ class Steps:
         self, gid: Gid, message: StepRequest, stored: StepRecord, begun: StepRecord, expires_s: float
     ) -> StepRecord:
         if stored.reason == ENDED_BY_OPERATION:
-            raise Refuse(ENDED_BY_OPERATION)
+            raise Refuse(_NOT_RUN_AGAIN)
         key, payload = BranchId(message.gid, message.branch), begun.payload or b"null"
         is_retry = stored.state is StepState.BEGUN
         if stored.state is StepState.UNKNOWN and has_outside_effects(self._operations, begun.kind, payload):

@@ -9,9 +9,10 @@ from urllib.parse import quote
 
 import asyncpg
 import pytest
+from sqlalchemy import text
 
 from outlast.participants.operations import Operations, Refuse
-from outlast.participants.postgres import PostgresBranch, PostgresManager, PreparedSettings
+from outlast.participants.postgres import PostgresBranch, PostgresManager, PreparedSettings, SyncPostgresBranch
 from outlast.participants.postgres.names import marker_statement, transaction_name
 from tests.support import reservation_contract, step_contract
 from tests.support.books import PostgresBooks
@@ -52,6 +53,20 @@ async def sql(branch: PostgresBranch, statements: list) -> None:
     """Tests may send SQL; nobody else should offer this."""
     for statement in statements:
         await branch.execute(statement)
+
+
+@operations.operation("session_sql")
+async def session_sql(branch: PostgresBranch, statements: list) -> None:
+    async with branch.session() as session:
+        for statement in statements:
+            await session.execute(text(statement))
+
+
+@operations.operation("sync_session_sql")
+def sync_session_sql(branch: SyncPostgresBranch, statements: list) -> None:
+    with branch.session() as session:
+        for statement in statements:
+            session.execute(text(statement))
 
 
 step_contract.register(operations, PostgresBooks)

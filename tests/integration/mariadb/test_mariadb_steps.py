@@ -89,14 +89,33 @@ async def test_an_undo_that_ends_its_transaction_is_not_repeated_for_ever(bench,
     assert await bench.balance("ann") == 101
 
 
-@pytest.mark.parametrize("body", ["COMMIT", "ROLLBACK"])
-async def test_a_retry_step_that_ends_its_transaction_does_not_repeat_its_writes(bench, body):
-    pay = "UPDATE account SET balance = balance - 1 WHERE name = 'ann'"
-    await bench.sql(f"CREATE PROCEDURE finish() BEGIN {body}; END")
+PAY_ONE = "UPDATE account SET balance = balance - 1 WHERE name = 'ann'"
+
+
+@pytest.mark.parametrize(
+    ("end", "afterwards"),
+    [
+        ("COMMIT", [PAY_ONE]),
+        ("ROLLBACK", [PAY_ONE]),
+        ("ROLLBACK", [PAY_ONE, "CALL finish()"]),
+        ("ROLLBACK", ["CALL pay()"]),
+    ],
+)
+async def test_a_retry_step_that_ends_its_transaction_does_not_repeat_its_writes(bench, end, afterwards):
+    await bench.sql(f"CREATE PROCEDURE finish() BEGIN {end}; END")
+    await bench.sql(f"CREATE PROCEDURE pay() BEGIN {PAY_ONE}; END")
     gid = bench.gid()
     for _ in range(3):
-        answer = await do(bench, gid, kind="retry", op="sql", statements=["CALL finish()", pay])
+        answer = await do(bench, gid, kind="retry", op="sql", statements=["CALL finish()", *afterwards])
         assert answer.reason.startswith("transaction_ended")
+    assert await bench.balance("ann") == 99
+
+
+async def test_a_retry_step_whose_later_writes_are_rolled_back_is_retried(bench):
+    await bench.sql("CREATE PROCEDURE restart() BEGIN ROLLBACK; START TRANSACTION; END")
+    gid = bench.gid()
+    assert isinstance(await do(bench, gid, kind="retry", op="sql", statements=["CALL restart()", PAY_ONE]), Pending)
+    assert await do(bench, gid, kind="retry", op="sql", statements=[PAY_ONE]) == done(gid, None)
     assert await bench.balance("ann") == 99
 
 

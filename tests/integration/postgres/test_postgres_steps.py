@@ -162,20 +162,25 @@ async def test_an_operation_that_ends_its_transaction_is_detected_and_not_retrie
     assert await bench.balance("ann") == (99 if "COMMIT" in end else 100)
 
 
-@pytest.mark.parametrize("end", ["ROLLBACK", "COMMIT"])
-async def test_a_retry_step_that_ends_its_transaction_does_not_repeat_its_writes(bench, end):
-    gid, statements = bench.gid(), [end, "UPDATE account SET balance = balance - 1"]
+@pytest.mark.parametrize("op", ["sql", "session_sql", "sync_session_sql"])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(["ROLLBACK"], []), (["COMMIT"], []), (["ROLLBACK", "BEGIN"], ["COMMIT"]), (["ROLLBACK"], ["BEGIN"])],
+)
+async def test_a_retry_step_that_ends_its_transaction_does_not_repeat_its_writes(bench, op, before, after):
+    gid, statements = bench.gid(), [*before, "UPDATE account SET balance = balance - 1", *after]
     async with another(bench) as other:
         for on in (None, None, other):
-            answer = await do(bench, gid, kind="retry", on=on, op="sql", statements=statements)
+            answer = await do(bench, gid, kind="retry", on=on, op=op, statements=statements)
             assert answer.reason.startswith("transaction_ended")
     assert await bench.balance("ann") == 99
 
 
-@pytest.mark.parametrize("afterwards", [[], ["SELECT 1"], [UPDATE, "SELECT 1 / 0"]])
-async def test_a_retry_step_that_rolls_back_is_retried_if_it_writes_no_more_or_raises(bench, afterwards):
+@pytest.mark.parametrize("op", ["sql", "session_sql", "sync_session_sql"])
+@pytest.mark.parametrize("afterwards", [[], ["SELECT 1"], ["BEGIN", UPDATE], [UPDATE, "SELECT 1 / 0"]])
+async def test_a_retry_step_that_rolls_back_is_retried_if_it_commits_nothing_or_raises(bench, op, afterwards):
     gid = bench.gid()
-    answer = await do(bench, gid, kind="retry", op="sql", statements=[UPDATE, "ROLLBACK", *afterwards])
+    answer = await do(bench, gid, kind="retry", op=op, statements=[UPDATE, "ROLLBACK", *afterwards])
     assert isinstance(answer, Pending)
     assert await do(bench, gid, kind="retry", op="sql", statements=["SELECT 1"]) == done(gid, None)
 
