@@ -7,7 +7,7 @@ been deleted. A saga may be open for days, so its age alone is not a problem.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from outlast.coordinator.protocol.causes import is_compensation_failure, is_unhandled_exception
+from outlast.coordinator.protocol.causes import has_ended_transaction, is_compensation_failure, is_unhandled_exception
 from outlast.participants.events.event import DELIVERED
 
 from ..response_checks import awaited, with_exception
@@ -95,6 +95,11 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
         f"fix the cause in {participant}. Outlast retries within a minute, and shows the last error until then. If you "
         "cannot fix the cause,"
     )
+    if has_ended_transaction(said):
+        first = (
+            f"fix the function in {participant}, and check the data, because part of its work may be committed. The "
+            "participant may refuse to run the function again (`outlast help ERRORS`). If the step stays stuck,"
+        )
     what = f"participant {participant} keeps failing to {what} the step {branch}"
     if is_unsendable:
         what = f"the step {branch} cannot be sent to {participant}"

@@ -73,6 +73,11 @@ def is_compensation_failure(reason: str | None) -> bool:
     return reason is not None and reason.startswith(f"{COMPENSATION_FAILED}: ")
 
 
+def has_ended_transaction(reason: str | None) -> bool:
+    """Whether `reason` says that a function ended its own database transaction, and so may never be run again."""
+    return reason is not None and reason.startswith("transaction_ended: ")
+
+
 def is_unhandled_exception(reason: str | None) -> bool:
     """Whether `reason` reports an unhandled exception, either in an operation or in the compensation of a refusal."""
     return reports(reason, OPERATION_FAILED)

@@ -5,7 +5,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from math import inf
 from typing import Final
 
-from outlast.coordinator.protocol.causes import LOCKED, OPERATION_FAILED, is_compensation_failure
+from outlast.coordinator.protocol.causes import LOCKED, OPERATION_FAILED, has_ended_transaction, is_compensation_failure
 from outlast.coordinator.protocol.messages import Abort, Commit, Do, Pending, Request, Undo
 
 _log = logging.getLogger(__name__)
@@ -66,7 +66,8 @@ class RetryLog:
         failed = (work, message.branch, message.gid)
         if self._limit.admit(failed, now_s):
             meaning, note = _MEANINGS.get(answer.reason, ""), self._limit.note
-            _log.warning("%s %r of %s failed and will be retried: %r%s%s", *failed, answer.reason, meaning, note)
+            outcome = "failed" if has_ended_transaction(answer.reason) else "failed and will be retried"
+            _log.warning("%s %r of %s %s: %r%s%s", *failed, outcome, answer.reason, meaning, note)
 
 
 class ExceptionLog:

@@ -510,6 +510,13 @@ def test_a_step_that_lacks_an_earlier_result_is_not_blamed_on_its_participant():
     assert found.todo.startswith("retries cannot supply the missing result, so perform the step manually")
 
 
+def test_no_retry_is_promised_for_a_step_that_ended_its_transaction():
+    txn = saga("commit", waits_for("step", trouble="transaction_ended: it will not run again", stuck=True))
+    (found,) = judged(facts_of(says("n1"), unfinished=[txn])).findings
+    assert "part of its work may be committed" in found.todo
+    assert "retries" not in found.todo
+
+
 def test_a_step_whose_input_a_restore_has_lost_may_already_have_run():
     trouble = "no_result: the result of approval was not kept: result_lost: the restored backup is older"
     txn = saga("commit", waits_for("step", trouble=trouble, stuck=True))

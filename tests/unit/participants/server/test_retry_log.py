@@ -29,6 +29,12 @@ async def test_a_repeated_failure_is_logged_once_with_its_gid(call, work, caplog
     assert line.endswith("'b' of shop-1-7 failed and will be retried: 'constraint: ticket_pkey'")
 
 
+async def test_no_retry_is_promised_for_a_function_that_ended_its_transaction(caplog):
+    await told(say(new_intake(Failing("transaction_ended: it will not run again")), Do, 7))
+    (line,) = caplog.messages
+    assert line.endswith("failed: 'transaction_ended: it will not run again'")
+
+
 @pytest.mark.parametrize("reason", [None, "locked", "locked: by shop-1-1", "operation_failed"])
 async def test_waits_and_logged_exceptions_add_no_line(reason, caplog):
     await told(say(new_intake(Failing(reason)), Commit, 7))
