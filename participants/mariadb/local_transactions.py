@@ -145,7 +145,7 @@ def _no_idle_timeout(session: Session) -> str:
 def _has_ended(key: BranchId) -> Refuse:
     _log.error(
         "ALARM: the operation of branch %s of %s ended the transaction in its database, so part of its work may be "
-        "committed: remove COMMIT, ROLLBACK and schema changes from the procedures that it calls",
+        "committed: remove START TRANSACTION, COMMIT, ROLLBACK and schema changes from the procedures that it calls",
         key.branch,
         key.gid,
     )

@@ -100,6 +100,11 @@ class PostgresBranch(Publishes):
         return BranchId(self.gid, self.branch).idempotency_key
 
     @property
+    def released_outside(self) -> bool:
+        """Whether a block or session has run to its end, and failed only because the transaction had already ended."""
+        return self._savepoints.released_outside
+
+    @property
     def connection(self) -> Any:
         """A proxy for the asyncpg connection, for the methods that the branch lacks.
 

@@ -162,11 +162,11 @@ class Runner:
                 raise KeyTaken
             try:
                 result = await operation()
-            except (Exception, SystemExit) as error:
+            except (Exception, SystemExit):
                 if not connection.is_closed() and not connection.is_in_transaction():
                     # Statements after the transaction's end were autocommitted, whatever failed later.
                     branch.end()
-                    wrote_outside = branch.wrote_outside and _only_lacks_transaction(error)
+                    wrote_outside = branch.wrote_outside and branch.released_outside
                     await self._require_own(connection, session, about, wrote_outside=wrote_outside)
                 raise
             branch.end()
@@ -299,13 +299,6 @@ def _why_not_ended(connection: Any, error: Any, key: BranchId, what: str) -> Exc
     if error.table_name == TABLE and error.sqlstate == NOT_NULL_VIOLATION:
         return Refuse(FORGOTTEN_REASON)
     return _operation_failed(error, key)
-
-
-def _only_lacks_transaction(error: BaseException) -> bool:
-    """Whether the operation's own code has succeeded, and only a savepoint has failed, as at the end of a session."""
-    while (earlier := error.__cause__ or error.__context__) is not None:
-        error = earlier
-    return isinstance(error, asyncpg.NoActiveSQLTransactionError)
 
 
 def _is_lost(connection: Any, error: Any) -> bool:

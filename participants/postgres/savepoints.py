@@ -49,6 +49,8 @@ class Savepoints:
         self._connection, self._events = connection, events
         self._open: list[Savepoint] = []
         self._numbers = itertools.count(1)
+        self.released_outside = False
+        """A savepoint was to be released after the operation had ended its transaction."""
 
     async def create(self) -> Savepoint:
         """Sets a savepoint whose name is unique in the branch."""
@@ -62,6 +64,7 @@ class Savepoints:
 
         strict: also raise if SQL of the operation has removed the savepoint.
         """
+        self._note_release()
         if savepoint is self._open[-1] and (strict or not savepoint.may_be_gone):
             await self._connection().execute(f"RELEASE SAVEPOINT {savepoint.name}")
         else:
@@ -102,6 +105,8 @@ class Savepoints:
         """Calls a method of asyncpg that runs `query`, and discards the events that the query rolls back."""
         if not mentions_savepoints(query):
             return await method(*arguments, **options)
+        if query.startswith("RELEASE SAVEPOINT"):  # the end of a Django `atomic` block
+            self._note_release()
         for savepoint in self._open:
             savepoint.may_be_gone = True
         count = len(self._events)
@@ -118,6 +123,11 @@ class Savepoints:
         kept = await self._connection().fetchval(f"SELECT current_setting('{_EVENT_COUNT}', true)")
         del self._events[int(kept or 0) : count]
         return result
+
+    def _note_release(self) -> None:
+        connection = self._connection()
+        if not connection.is_closed() and not connection.is_in_transaction():
+            self.released_outside = True
 
 
 class SavepointBlock(AbstractAsyncContextManager[None]):

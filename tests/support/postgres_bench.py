@@ -66,6 +66,8 @@ async def session_sql(branch: PostgresBranch, statements: list) -> None:
 def sync_session_sql(branch: SyncPostgresBranch, statements: list) -> None:
     with branch.session() as session:
         for statement in statements:
+            if statement == "raise":
+                raise ValueError("the operation has failed")
             session.execute(text(statement))
 
 

@@ -185,6 +185,13 @@ async def test_a_retry_step_that_rolls_back_is_retried_if_it_commits_nothing_or_
     assert await do(bench, gid, kind="retry", op="sql", statements=["SELECT 1"]) == done(gid, None)
 
 
+async def test_a_retry_step_that_rolls_back_and_raises_in_a_session_is_retried(bench):
+    gid = bench.gid()
+    answer = await do(bench, gid, kind="retry", op="sync_session_sql", statements=["ROLLBACK", UPDATE, "raise"])
+    assert isinstance(answer, Pending)
+    assert await do(bench, gid, kind="retry", op="sql", statements=["SELECT 1"]) == done(gid, None)
+
+
 @pytest.mark.parametrize(
     "ends",
     [
