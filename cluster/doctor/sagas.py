@@ -97,9 +97,9 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
     )
     if has_ended_transaction(said):
         first = (
-            f"fix the function in {participant}, and check the data, because part of its work may be committed, "
-            "possibly more than once. Make only the missing changes. "
-            "The participant may refuse to run the function again (`outlast help ERRORS`). If the step stays stuck,"
+            f"fix the function in {participant}. Check the data, because part of its work may be committed, possibly "
+            "more than once. The participant may refuse to run the function again (`outlast help ERRORS`). If the step "
+            "stays stuck, resolve it, and make only the changes that are missing:"
         )
     what = f"participant {participant} keeps failing to {what} the step {branch}"
     if is_unsendable:

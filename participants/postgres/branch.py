@@ -100,9 +100,9 @@ class PostgresBranch(Publishes):
         return BranchId(self.gid, self.branch).idempotency_key
 
     @property
-    def released_outside(self) -> bool:
-        """Whether a block or session has run to its end, and failed only because the transaction had already ended."""
-        return self._savepoints.released_outside
+    def needed_transaction(self) -> bool:
+        """Whether a block or session could not begin or commit, because the transaction had already ended."""
+        return self._savepoints.needed_transaction
 
     @property
     def connection(self) -> Any:

@@ -166,7 +166,7 @@ class Runner:
                 if not connection.is_closed() and not connection.is_in_transaction():
                     # Statements after the transaction's end were autocommitted, whatever failed later.
                     branch.end()
-                    wrote_outside = branch.wrote_outside and branch.released_outside
+                    wrote_outside = branch.wrote_outside and branch.needed_transaction
                     await self._require_own(connection, session, about, wrote_outside=wrote_outside)
                 raise
             branch.end()

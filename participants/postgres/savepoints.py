@@ -49,11 +49,12 @@ class Savepoints:
         self._connection, self._events = connection, events
         self._open: list[Savepoint] = []
         self._numbers = itertools.count(1)
-        self.released_outside = False
-        """A savepoint was to be released after the operation had ended its transaction."""
+        self.needed_transaction = False
+        """A savepoint was to be set or released after the operation had ended its transaction."""
 
     async def create(self) -> Savepoint:
         """Sets a savepoint whose name is unique in the branch."""
+        self._note_savepoint_statement()
         savepoint = Savepoint(f"outlast_{next(self._numbers)}", len(self._events))
         await self._connection().execute(f"SAVEPOINT {savepoint.name}")
         self._open.append(savepoint)
@@ -64,7 +65,7 @@ class Savepoints:
 
         strict: also raise if SQL of the operation has removed the savepoint.
         """
-        self._note_release()
+        self._note_savepoint_statement()
         if savepoint is self._open[-1] and (strict or not savepoint.may_be_gone):
             await self._connection().execute(f"RELEASE SAVEPOINT {savepoint.name}")
         else:
@@ -105,8 +106,8 @@ class Savepoints:
         """Calls a method of asyncpg that runs `query`, and discards the events that the query rolls back."""
         if not mentions_savepoints(query):
             return await method(*arguments, **options)
-        if query.startswith("RELEASE SAVEPOINT"):  # the end of a Django `atomic` block
-            self._note_release()
+        if query.startswith(("SAVEPOINT", "RELEASE SAVEPOINT")):  # as Django sends them for an `atomic` block
+            self._note_savepoint_statement()
         for savepoint in self._open:
             savepoint.may_be_gone = True
         count = len(self._events)
@@ -124,10 +125,10 @@ class Savepoints:
         del self._events[int(kept or 0) : count]
         return result
 
-    def _note_release(self) -> None:
+    def _note_savepoint_statement(self) -> None:
         connection = self._connection()
         if not connection.is_closed() and not connection.is_in_transaction():
-            self.released_outside = True
+            self.needed_transaction = True
 
 
 class SavepointBlock(AbstractAsyncContextManager[None]):

@@ -183,7 +183,7 @@ class AsyncpgConnection:
 
         async def checked(prepared: _Decoder, arguments: Sequence[Any]) -> tuple[_Decoder, Sequence[Any]]:
             nonlocal expected
-            connection, to_send = self._branch.driver_connection(), converted(arguments)
+            connection, to_send = self._branch.driver_connection(query), converted(arguments)
             is_outdated = await self._branch.parameters.check(
                 connection, query, [to_send], expected=expected, strict=self.imitates_psycopg
             )

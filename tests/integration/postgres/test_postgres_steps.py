@@ -37,6 +37,8 @@ from tests.support.world import eventually
 
 pytest_plugins = ["tests.support.postgres"]
 
+PAY_ONE = "UPDATE account SET balance = balance - 1"
+
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
 
@@ -165,10 +167,17 @@ async def test_an_operation_that_ends_its_transaction_is_detected_and_not_retrie
 @pytest.mark.parametrize("op", ["sql", "session_sql", "sync_session_sql"])
 @pytest.mark.parametrize(
     ("before", "after"),
-    [(["ROLLBACK"], []), (["COMMIT"], []), (["ROLLBACK", "BEGIN"], ["COMMIT"]), (["ROLLBACK"], ["BEGIN"])],
+    [
+        ([PAY_ONE, "ROLLBACK"], []),
+        (["ROLLBACK"], ["SAVEPOINT later"]),
+        (["ROLLBACK"], []),
+        (["COMMIT"], []),
+        (["ROLLBACK", "BEGIN"], ["COMMIT"]),
+        (["ROLLBACK"], ["BEGIN"]),
+    ],
 )
 async def test_a_retry_step_that_ends_its_transaction_does_not_repeat_its_writes(bench, op, before, after):
-    gid, statements = bench.gid(), [*before, "UPDATE account SET balance = balance - 1", *after]
+    gid, statements = bench.gid(), [*before, PAY_ONE, *after]
     async with another(bench) as other:
         for on in (None, None, other):
             answer = await do(bench, gid, kind="retry", on=on, op=op, statements=statements)
