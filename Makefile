@@ -22,12 +22,12 @@ unexport PYTHONDONTWRITEBYTECODE
 help:            ## list these targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/  -/'
 
-# pip's output is shown only if it fails. The pip that comes with older Pythons takes twice as long to choose packages.
+# pip's output is shown only if it fails.
 define install
-	@$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else "Outlast needs Python 3.11 or later; select one with make PYTHON=python3.12")'
+	@$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 15) else "Outlast needs Python 3.15 or later; select one with make PYTHON=python3.15")'
 	@test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	@echo "Installing $(2) in $(VENV)"
-	@{ $(PIP_INSTALL) 'pip>=25.2' && $(PIP_INSTALL) $(3) --constraint constraints.txt --editable '$(1)'; } \
+	@$(PIP_INSTALL) $(3) --constraint constraints.txt --editable '$(1)' \
 		> $(VENV)/install.log 2>&1 || { cat $(VENV)/install.log; exit 1; }
 endef
 

@@ -33,7 +33,7 @@ class WantedCaller:
     has_token: bool = True
 
     @staticmethod
-    def parse(text: str) -> "WantedCaller":
+    def parse(text: str) -> WantedCaller:
         """Parse `NAME=ROLE` or `NAME=ROLE:PARTICIPANT,...`. Raises `CertificateTrouble`."""
         name, _, rest = text.partition("=")
         role, colon, names = rest.partition(":")

@@ -146,7 +146,7 @@ class Authority:
         return (folder / "ca.pem").exists() or (folder / "ca.key").exists()
 
     @staticmethod
-    def make(folder: Path, cluster: str, *, days: int = CA_DAYS, now: datetime | None = None) -> "Authority":
+    def make(folder: Path, cluster: str, *, days: int = CA_DAYS, now: datetime | None = None) -> Authority:
         """Create a CA. Raises `CertificateTrouble`, for example if the directory already contains one."""
         if not valid_name(cluster) or len(cluster) > MAX_CLUSTER_NAME:
             raise CertificateTrouble(
@@ -179,7 +179,7 @@ class Authority:
         return Authority(folder, certificate, key)
 
     @staticmethod
-    def open(folder: Path, *, now: datetime | None = None) -> "Authority":
+    def open(folder: Path, *, now: datetime | None = None) -> Authority:
         """Open an existing CA. Raises `CertificateTrouble`, for example if the CA has expired."""
         if (folder / "ca.pem").exists() and not (folder / "ca.key").exists():
             raise CertificateTrouble(
@@ -264,7 +264,7 @@ def existing_hosts(folder: Path, wanted: Wanted) -> list[str]:
     """The hosts of the certificate that `wanted` would replace, if there is a readable one."""
     try:
         return hosts_of(read_certificates(folder / f"{wanted.kind.file(wanted.name)}.pem", wanted.name)[0])
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         return []  # renewal is also the way to replace a damaged file
 
 
@@ -300,7 +300,7 @@ def _is_ours(certificate: x509.Certificate) -> bool:
     try:
         certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
         return len(certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)) == 1
-    except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:
         return False
 
 

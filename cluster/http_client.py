@@ -123,7 +123,7 @@ class Caller:
         self._heard = set[str]()
         """The origins that have responded, whose scheme is therefore correct."""
 
-    async def __aenter__(self) -> "Caller":
+    async def __aenter__(self) -> Caller:
         headers = {} if self._token is None else {"Authorization": f"Bearer {self._token}"}
         connector = aiohttp.TCPConnector(limit=0, ssl=self._tls, ttl_dns_cache=NAME_KEPT_S)
         trace = aiohttp.TraceConfig()

@@ -281,7 +281,7 @@ class NodeConfig:
         raise KeyError(node)
 
     @staticmethod
-    def load(path: Path, node: str | None = None) -> "NodeConfig":
+    def load(path: Path, node: str | None = None) -> NodeConfig:
         """Read a TOML file, and the secret and token files that it refers to. Raises `ConfigError`.
 
         node: this node's id, if all nodes share the file.
@@ -296,12 +296,12 @@ class NodeConfig:
         return replace(config, source=ConfigSource(path=path, values=plain, node=node))
 
     @staticmethod
-    def load_own(path: Path) -> "NodeConfig":
+    def load_own(path: Path) -> NodeConfig:
         """Like `load`, but take the node id from `OUTLAST_NODE` if that variable is set."""
         return NodeConfig.load(path, environment.variable(NODE_VARIABLE) or None)
 
     @staticmethod
-    def of(plain: Mapping[str, Any], *, base: Path, node: str | None = None) -> "NodeConfig":
+    def of(plain: Mapping[str, Any], *, base: Path, node: str | None = None) -> NodeConfig:
         """Settings from a parsed TOML file. Raises `ConfigError`."""
         values = dict(plain)
         if node is not None and values.setdefault("node", node) != node:

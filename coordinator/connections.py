@@ -156,14 +156,14 @@ class Connections:
         self._give_back(url, origin, connection)
         return status, connection.reported, answer
 
-    def _give_back(self, url: str, origin: "_Origin", connection: "_Connection") -> None:
+    def _give_back(self, url: str, origin: _Origin, connection: _Connection) -> None:
         if connection.reusable:
             if self._origins.get(url) is origin:
                 origin.give_back(connection)
             else:
                 connection.close()
 
-    def _origin(self, url: str) -> "_Origin":
+    def _origin(self, url: str) -> _Origin:
         parts = urlsplit(url)
         if parts.scheme != "https":
             return _Origin(url, None, self._headers)
@@ -172,7 +172,7 @@ class Connections:
             self._tls = ssl.create_default_context()
         return _Origin(url, self._tls, self._headers)
 
-    async def _connect(self, origin: "_Origin", failure: type[PostFailed], within_s: float) -> "_Connection":
+    async def _connect(self, origin: _Origin, failure: type[PostFailed], within_s: float) -> _Connection:
         try:
             async with asyncio.timeout(within_s):
                 _, connection = await origin.place.connect(self._new_connection, tls=origin.tls)
@@ -239,7 +239,7 @@ class _Origin:
             lines += f"Content-Length: {len(body)}\r\n"
         return f"{method} {self._path}{path} HTTP/1.1\r\n{self._headers}{lines}\r\n".encode() + body
 
-    def take_idle(self) -> "_Connection | None":
+    def take_idle(self) -> _Connection | None:
         now_s = asyncio.get_running_loop().time()
         while self._idle and self._idle[0].used_s < now_s - IDLE_S:
             self._idle.popleft().close()
@@ -249,7 +249,7 @@ class _Origin:
                 return connection
         return None
 
-    def give_back(self, connection: "_Connection") -> None:
+    def give_back(self, connection: _Connection) -> None:
         if self.place.is_name and connection.used_s - connection.made_s > AGE_S:
             connection.close()
         else:

@@ -20,7 +20,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -44,8 +43,6 @@ from .serving.tls import (
 )
 
 _log = logging.getLogger(__name__)
-
-_T = TypeVar("_T")
 
 
 # ------------------------------------------------------------------------------------------------ identities
@@ -149,7 +146,7 @@ def check_key(certificate: x509.Certificate, key: Path, what: str, certificate_f
         loaded = load_pem_private_key(raw, password=None)
     except TypeError:
         raise ConfigError(f"{what}: {key} is encrypted, and a server cannot prompt for its password") from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise ConfigError(f"{what}: {why_refused(key) or f'{key} holds no private key in PEM form'}") from None
     form = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     try:
@@ -291,7 +288,7 @@ class Tls:
     presented: dict[str, x509.Certificate] = field(default_factory=dict)
 
     @staticmethod
-    def load(config: NodeConfig, *, now: datetime | None = None) -> "Tls":
+    def load(config: NodeConfig, *, now: datetime | None = None) -> Tls:
         """Open every file that the settings name. Raises `ConfigError` naming the setting, the file and the remedy."""
         tls = Tls._read(config, now or datetime.now(UTC))
         if (rejection := tls.rejection()) is not None:
@@ -309,7 +306,7 @@ class Tls:
         return tls
 
     @staticmethod
-    def _read(config: NodeConfig, now: datetime) -> "Tls":
+    def _read(config: NodeConfig, now: datetime) -> Tls:
         hashes = _digests(config)
         participants = _participants(config.participants, now)
         files = config.tls
@@ -368,7 +365,7 @@ class Tls:
                 )
         return None
 
-    def _require_replaceable_by(self, new: "Tls") -> None:
+    def _require_replaceable_by(self, new: Tls) -> None:
         # Open connections would hide a bad certificate until the nodes restart, and then cut off one after the other.
         if (rejection := new.rejection()) is not None and self.rejection() is None:
             raise ConfigError(rejection)
@@ -424,7 +421,7 @@ class Tls:
         for setting, trusted in self.authorities.items():
             try:
                 current = certificates_in(files[setting]) if files[setting].is_file() else trusted
-            except (Unusable, OSError):
+            except Unusable, OSError:
                 continue  # `changed_files` reports the file, and SIGHUP then says what is wrong with it
             if any(each.not_valid_after_utc > now for each in trusted.difference(current)):
                 found.append(setting)
@@ -514,9 +511,9 @@ def _check(config: NodeConfig, files: TlsFiles, now: datetime) -> None:
         _check_authority(files.client_ca, "tls.client_ca", now)
 
 
-def _named(
-    look: Callable[[x509.Certificate, str], _T], certificate: x509.Certificate, about: str, what: str, path: Path
-) -> _T:
+def _named[T](
+    look: Callable[[x509.Certificate, str], T], certificate: x509.Certificate, about: str, what: str, path: Path
+) -> T:
     try:
         return look(certificate, about)
     except ValueError as error:

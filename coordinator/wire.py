@@ -393,7 +393,7 @@ def batch_to_bytes(items: list[dict[str, Any]]) -> tuple[str, bytes]:
     """Encode a batch, and return its content type and body. Uses msgpack unless a value only fits in JSON."""
     try:
         return MSGPACK_TYPE, to_msgpack(items)
-    except (OverflowError, TypeError, UnicodeEncodeError):
+    except OverflowError, TypeError, UnicodeEncodeError:
         return JSON_TYPE, json_utf8(items)
 
 
@@ -427,7 +427,7 @@ def split_batch(content_type: str, body: bytes) -> list[Any]:
     """
     try:
         return (_SPLIT_MSGPACK if content_type == MSGPACK_TYPE else _SPLIT_JSON).decode(body)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return batch_from_bytes(content_type, body)  # the JSON may not be UTF-8, or may contain a lone surrogate
 
 

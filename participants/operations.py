@@ -90,13 +90,9 @@ from .registered import After as After  # noqa: PLC0414  # likewise
 from .registered import RegisteredFunction
 from .tracebacks import log_exception
 from .typed import (
-    B,
-    F,
     ImplementationDecorator,
     Operation,
     OperationDecorator,
-    P,
-    R,
     declaration_of,
     require_match,
     with_attributes,
@@ -134,11 +130,11 @@ class Operations:
     @overload
     def operation(self, name: str | None = None, *, undo_refused: bool = False) -> OperationDecorator: ...
     @overload
-    def operation(
+    def operation[B, **P, R](
         self, function: Callable[Concatenate[B, P], Coroutine[Any, Any, R]], /
     ) -> Operation[B, P, Coroutine[Any, Any, R], R]: ...
     @overload
-    def operation(self, function: Callable[Concatenate[B, P], R], /) -> Operation[B, P, R, R]: ...
+    def operation[B, **P, R](self, function: Callable[Concatenate[B, P], R], /) -> Operation[B, P, R, R]: ...
     def operation(self, name: str | Callable[..., Any] | None = None, *, undo_refused: bool = False) -> Any:
         """Registers the decorated function as the operation `name`, which defaults to the function's name.
 
@@ -161,7 +157,9 @@ class Operations:
 
         return register(name) if callable(name) else register
 
-    def implement(self, declared: Declaration[P, R], *, undo_refused: bool = False) -> ImplementationDecorator[P, R]:
+    def implement[**P, R](
+        self, declared: Declaration[P, R], *, undo_refused: bool = False
+    ) -> ImplementationDecorator[P, R]:
         """Like `operation`, for an operation that an `Interface` declares.
 
         Raises `TypeError` immediately if the function, apart from its branch, does not match the declaration.
@@ -184,7 +182,7 @@ class Operations:
         self.may_leave_traces = self.may_leave_traces or undo_refused
         return with_attributes(function, call=declared, **{what.value: self._after(what, name) for what in After})
 
-    def on(self, topic: str, *, batch: bool = False) -> Callable[[F], F]:
+    def on[F: Callable[..., Any]](self, topic: str, *, batch: bool = False) -> Callable[[F], F]:
         """Registers the decorated function as the handler of events on `topic`. One function may handle several topics.
 
         Its parameters are the branch and any fields of the event's data. Other fields are ignored, so that the
@@ -235,7 +233,7 @@ class Operations:
             "functions, so that they run in one transaction, or subscribe with a second service"
         )
 
-    def undo(self, name: str) -> Callable[[F], F]:
+    def undo[F: Callable[..., Any]](self, name: str) -> Callable[[F], F]:
         """Registers the decorated function as the compensation of operation `name`, which must already be registered.
 
         Its parameters are the branch, `done` (the operation's result), and any of the operation's own parameters.
@@ -243,15 +241,15 @@ class Operations:
         """
         return self._after(After.UNDO, name)
 
-    def confirm(self, name: str) -> Callable[[F], F]:
+    def confirm[F: Callable[..., Any]](self, name: str) -> Callable[[F], F]:
         """Registers the decorated function to confirm the reservation of operation `name`. Parameters as for `undo`."""
         return self._after(After.CONFIRM, name)
 
-    def cancel(self, name: str) -> Callable[[F], F]:
+    def cancel[F: Callable[..., Any]](self, name: str) -> Callable[[F], F]:
         """Registers the decorated function to cancel the reservation of operation `name`. Parameters as for `undo`."""
         return self._after(After.CANCEL, name)
 
-    def _after(self, what: After, name: str) -> Callable[[F], F]:
+    def _after[F: Callable[..., Any]](self, what: After, name: str) -> Callable[[F], F]:
         if callable(name):
             return _without_name(what, name)
 
@@ -458,7 +456,7 @@ class Operations:
             return None  # it will not run
         return operation if operation.undo_refused else None
 
-    def _asked_for(self, payload: bytes) -> "tuple[RegisteredFunction, dict[str, Any]]":
+    def _asked_for(self, payload: bytes) -> tuple[RegisteredFunction, dict[str, Any]]:
         """Returns the payload's operation and its unchecked arguments. Raises `Refuse`."""
         if self._unchecked:
             unchecked, self._unchecked = self._unchecked, []
@@ -567,7 +565,7 @@ def refused(key: BranchId, refusal: Refuse) -> Refused:
     return Refused(gid=key.gid, branch=key.branch, reason=refusal.reason, retryable=refusal.retryable)
 
 
-def _without_name(what: After, given: object) -> Callable[[F], F]:
+def _without_name[F: Callable[..., Any]](what: After, given: object) -> Callable[[F], F]:
     """Reports `@operations.undo` without a name, and `@operations.undo(function)`.
 
     The first form only logs an error, because a service that contains it can still run everything else.

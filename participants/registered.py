@@ -237,7 +237,7 @@ class RegisteredFunction:
             return OutsideWrites.DECLARED
         return OutsideWrites.REFUSED if refusable else OutsideWrites.ALARMED
 
-    def require(self, what: After) -> "RegisteredFunction":
+    def require(self, what: After) -> RegisteredFunction:
         """Returns this operation's compensation, confirm or cancel. Raises `Refuse` if it is not registered."""
         found = self.after.get(what)
         if found is None:
@@ -256,7 +256,7 @@ class RegisteredFunction:
                         "function a different value. Pass the argument, or return the value and read it from `done`"
                     )
 
-    def _default_changer(self, name: str, after: "RegisteredFunction") -> str | None:
+    def _default_changer(self, name: str, after: RegisteredFunction) -> str | None:
         """What could make this operation and `after` receive different values if the payload omits `name`."""
         field = self.defaults[name] if name in self.field_defaults else None
         if field is not None and field.default_factory is not None and _varies(field.default_factory):
@@ -267,7 +267,7 @@ class RegisteredFunction:
         is_changed = any(each is not None and each.changes(name, self.default(name)) for each in validations)
         return "validate_call" if is_changed else None
 
-    def followed_by(self, after: After, function: Callable[..., Any], threads: ThreadPool) -> "RegisteredFunction":
+    def followed_by(self, after: After, function: Callable[..., Any], threads: ThreadPool) -> RegisteredFunction:
         """Wraps a compensation, confirm or cancel of this operation. Raises `TypeError` on a signature mismatch."""
         what = f"{after.noun} of {self.name!r}"
         parameters = signature_of(function).parameters

@@ -3,13 +3,10 @@
 import math
 from dataclasses import dataclass, field, is_dataclass
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from outlast.coordinator.reading.addresses import Misspelt, is_loopback, node_url
 from outlast.coordinator.reading.names import fault_of
-
-_Settings = TypeVar("_Settings")
 
 
 class SettingsError(ValueError):
@@ -149,7 +146,7 @@ class ServerSettings:
                 raise SettingsError(f"coordinator_token must not be sent to {url} in plain text: use its https URL")
 
 
-def settings_or_default(settings: object, kind: type[_Settings]) -> _Settings:
+def settings_or_default[Settings](settings: object, kind: type[Settings]) -> Settings:
     """Checks a `settings` argument. Servers and managers both have one, so it is easy to pass the wrong class."""
     if not settings:
         return kind()

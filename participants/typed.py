@@ -6,7 +6,7 @@ import typing
 from collections.abc import Callable, Coroutine
 from functools import update_wrapper
 from types import FunctionType
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Concatenate, Protocol, overload
 
 from outlast.coordinator.client.interface import Declaration
 from outlast.coordinator.reading.annotations import alternatives, bare_types, is_pydantic_field
@@ -16,17 +16,8 @@ from .calls.running import current_call
 from .calls.started import Started
 from .calls.wrappers import hints_of, signature_of
 
-F = TypeVar("F", bound=Callable[..., Any])
-P = ParamSpec("P")
-B = TypeVar("B")
-T = TypeVar("T")
-R = TypeVar("R")
-B_contra = TypeVar("B_contra", contravariant=True)
-T_co = TypeVar("T_co", covariant=True)
-R_co = TypeVar("R_co", covariant=True)
 
-
-class Operation(Protocol[B_contra, P, T_co, R_co]):
+class Operation[B, **P, T, R](Protocol):
     """A registered function, as type checkers see it. At run time it is still the function itself.
 
     The type parameters are the branch, the other parameters, the function's return type, and the result's type.
@@ -34,20 +25,20 @@ class Operation(Protocol[B_contra, P, T_co, R_co]):
 
     __name__: str
 
-    def __call__(self, branch: B_contra, /, *args: P.args, **kwargs: P.kwargs) -> T_co:
+    def __call__(self, branch: B, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Runs the function directly."""
 
     @property
-    def call(self) -> Declaration[P, R_co]:
+    def call(self) -> Declaration[P, R]:
         """Builds a branch or a saga step that runs the operation: `reserve.call(sku="tea", quantity=1)`."""
 
-    def undo(self, function: F, /) -> F:
+    def undo[F: Callable[..., Any]](self, function: F, /) -> F:
         """Registers the decorated function as the operation's compensation."""
 
-    def confirm(self, function: F, /) -> F:
+    def confirm[F: Callable[..., Any]](self, function: F, /) -> F:
         """Registers the decorated function to confirm the operation's reservation."""
 
-    def cancel(self, function: F, /) -> F:
+    def cancel[F: Callable[..., Any]](self, function: F, /) -> F:
         """Registers the decorated function to cancel the operation's reservation."""
 
 
@@ -55,17 +46,17 @@ class OperationDecorator(Protocol):
     """What `Operations.operation` returns when it is given a name or options."""
 
     @overload
-    def __call__(
+    def __call__[B, **P, R](
         self, function: Callable[Concatenate[B, P], Coroutine[Any, Any, R]], /
     ) -> Operation[B, P, Coroutine[Any, Any, R], R]: ...
     @overload
-    def __call__(self, function: Callable[Concatenate[B, P], R], /) -> Operation[B, P, R, R]: ...
+    def __call__[B, **P, R](self, function: Callable[Concatenate[B, P], R], /) -> Operation[B, P, R, R]: ...
 
 
-class ImplementationDecorator(Protocol[P, R_co]):
+class ImplementationDecorator[**P, R](Protocol):
     """What `Operations.implement` returns."""
 
-    def __call__(self, function: Callable[Concatenate[B, P], T], /) -> Operation[B, P, T, R_co]:
+    def __call__[B, T](self, function: Callable[Concatenate[B, P], T], /) -> Operation[B, P, T, R]:
         """Registers the function."""
 
 

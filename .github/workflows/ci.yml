@@ -14,29 +14,19 @@ concurrency:
 
 jobs:
   test:
-    name: make test (Python ${{ matrix.python }})
+    name: make test
     runs-on: ubuntu-24.04
     timeout-minutes: 15
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make test
-      - name: Checks that depend on the interpreter's internals
-        run: >-
-          .venv/bin/python -m pytest -q -n 3
-          tests/integration/test_discarded_work.py
-          tests/integration/test_plain_functions.py
-          tests/integration/test_unfinished_work.py
 
   all:
     name: All tests
@@ -44,7 +34,7 @@ jobs:
     timeout-minutes: 90
     # .ci/run installs Debian packages, and needs root to create mount and network namespaces.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       # The tests kill many processes, and --init reaps their orphans.
       options: --privileged --init
     steps:

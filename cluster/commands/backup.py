@@ -86,7 +86,7 @@ async def _backup(arguments: argparse.Namespace, caller: Caller) -> int:
     return complain(f"no backup was made: {last}", FAILED)
 
 
-async def _fetch(caller: Caller, url: str, file: Path) -> "tuple[CopyHeader, int] | ApiResponse":
+async def _fetch(caller: Caller, url: str, file: Path) -> tuple[CopyHeader, int] | ApiResponse:
     """Download a backup from one node. Raises `Unreachable`, `CopyBroken` or `ProcessTrouble`."""
     draft = file.with_name(f".{file.name}.{os.getpid()}.partial")
     reader = CopyReader()
@@ -146,7 +146,7 @@ def _require_restorable(file: Path, header: CopyHeader) -> None:
             for part in parts_of(file):
                 for piece in reader.feed(part):
                     ledger.feed(piece, foreign=True)
-    except (Newer, NeedsNewer):
+    except Newer, NeedsNewer:
         complain("warning: a newer version of Outlast made this backup, so only its checksums were verified", OK)
         return
     except Malformed as error:

@@ -32,7 +32,7 @@ class Formatter(argparse.RawDescriptionHelpFormatter):
 # ------------------------------------------------------------------------------------------------ commands
 
 
-def add_command(commands: "Commands", name: str, summary: str) -> argparse.ArgumentParser:
+def add_command(commands: Commands, name: str, summary: str) -> argparse.ArgumentParser:
     """Add a command, without arguments yet."""
     description = summary[0].upper() + summary[1:] + "."
     command = commands.add_parser(name, help=summary, description=description)
@@ -40,7 +40,7 @@ def add_command(commands: "Commands", name: str, summary: str) -> argparse.Argum
     return command
 
 
-def add_commands(parser: argparse.ArgumentParser, metavar: str) -> "Commands":
+def add_commands(parser: argparse.ArgumentParser, metavar: str) -> Commands:
     """Add subcommands to `parser`. If none is given, the command prints its help and fails."""
 
     def show(_: argparse.Namespace) -> int:
@@ -51,7 +51,7 @@ def add_commands(parser: argparse.ArgumentParser, metavar: str) -> "Commands":
     return parser.add_subparsers(metavar=metavar)
 
 
-def add_alias(commands: "Commands", alias: str, name: str) -> None:
+def add_alias(commands: Commands, alias: str, name: str) -> None:
     """Accept `alias` for the command `name`, without listing it in the help."""
     commands.choices[alias] = commands.choices[name]
 

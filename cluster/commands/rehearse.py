@@ -80,7 +80,7 @@ async def _rehearse(sandbox: Sandbox, lines: Iterable[str], but_for: Collection[
             outcome = f"refused ({one_line(str(refusal))})"
             if refusal.reason.startswith(_INVALID):
                 invalid.append(number)
-        except (Unavailable, Misconfigured):
+        except Unavailable, Misconfigured:
             raise
         except (Exception, SystemExit) as error:  # noqa: BLE001  # report any failure, and go on to the next payload
             # An exception may come from the operation itself, before any compensation has run.

@@ -16,7 +16,7 @@ class Compressed(Unreachable):
 class NodeCaller(Caller):
     """A `Caller` whose POST requests raise `Compressed` instead of decompressing the response."""
 
-    async def __aenter__(self) -> "NodeCaller":
+    async def __aenter__(self) -> NodeCaller:
         await super().__aenter__()
         assert self._session is not None
         self._session.headers["Accept-Encoding"] = "identity"

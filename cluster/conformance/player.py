@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from outlast.coordinator import wire
 from outlast.coordinator.protocol import messages as m
@@ -21,8 +21,6 @@ from .caller import Compressed
 from .model import SAGAS, TWO_PHASE, Protocol, word
 from .rules import Broken, CannotCheck, Rule, Unsupported
 from .target import Target
-
-_T = TypeVar("_T")
 
 BRANCH: Final = "outlast-check"
 _OWN_GID: Final = re.compile(r"check-[0-9a-f]{8}-.*")
@@ -245,7 +243,7 @@ class Player:
             try:
                 rows = response.body["branches"]
                 return {(str(row["gid"]), str(row["branch"])) for row in rows if row["state"] == "prepared"}
-            except (KeyError, TypeError):
+            except KeyError, TypeError:
                 raise Malformed('the body is not {"branches": [{"gid", "branch", "state"}]}') from None
 
         return await self._request("GET", "/branches", None, parse, "GET /branches")
@@ -260,9 +258,9 @@ class Player:
         with suppress(Unsupported, Broken):  # a later case judges the response
             await self.prepared()
 
-    async def _request(
-        self, method: str, path: str, body: object, parse: Callable[[ApiResponse], _T], shown: str
-    ) -> _T:
+    async def _request[T](
+        self, method: str, path: str, body: object, parse: Callable[[ApiResponse], T], shown: str
+    ) -> T:
         """Retry a request until `parse` accepts the response."""
         timeout_s, try_s = self.target.timeout_s, self.target.timeout_s / _SILENT_ATTEMPTS
         began_s, pause_s, invalid = time.monotonic(), 0.01, 0
@@ -342,7 +340,7 @@ class Player:
                 if (parsed := m.Gid.parse(gid)) is not None:
                     await self.send("abort", self.branch(parsed, name), epoch=parsed.epoch)
             return sorted({gid for gid, _ in await self._own_prepared()}) if listed else []
-        except (Broken, Unsupported, CannotCheck):
+        except Broken, Unsupported, CannotCheck:
             return sorted(doubtful)
 
     async def _own_prepared(self) -> list[tuple[str, str]]:

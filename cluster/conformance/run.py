@@ -105,7 +105,7 @@ class _Run:
                 self._progress(first_runs + index + 1, first_runs + len(cases), case.stage)
             try:
                 await self._play(case)
-            except (CannotCheck, asyncio.CancelledError):
+            except CannotCheck, asyncio.CancelledError:
                 self._skip("the check did not finish", *(rule for each in cases[index:] for rule in each.rules))
                 raise
 

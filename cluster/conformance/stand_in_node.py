@@ -40,7 +40,7 @@ class StandInNode:
         self._gid, self._failures, self._outcome, self.responses = gid, list(failures), outcome, []
 
     @asynccontextmanager
-    async def serving(self) -> AsyncIterator["StandInNode"]:
+    async def serving(self) -> AsyncIterator[StandInNode]:
         """Listen for queries. Raises `CannotCheck`."""
         application = web.Application()
         application.router.add_get("/v1/outcomes/{gid}", self._answer)

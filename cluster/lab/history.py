@@ -84,7 +84,7 @@ class History:
         return op
 
     @staticmethod
-    def load(path: Path) -> "History":
+    def load(path: Path) -> History:
         """Reads a history from a file. Raises `OSError`, and `ValueError` if the file holds none."""
         with path.open() as file:
             return History([json.loads(line) for line in file])

@@ -208,7 +208,7 @@ class Link(_Listener):
 
     @staticmethod
     async def _next(
-        waiting: "asyncio.Queue[tuple[float, bytes]]", reading: "asyncio.Task[None]"
+        waiting: asyncio.Queue[tuple[float, bytes]], reading: asyncio.Task[None]
     ) -> tuple[float, bytes] | None:
         """Returns the next part; None when the reader has broken and nothing is left."""
         while waiting.empty():

@@ -126,7 +126,7 @@ class _Verdict(Enum):
 class Hold:
     """Holds matching messages in the proxy until `release`, `drop` or `fail` is called."""
 
-    def __init__(self, match: Match, forget: Callable[["Hold"], None]) -> None:
+    def __init__(self, match: Match, forget: Callable[[Hold], None]) -> None:
         self.match = match
         self.held: list[Message] = []
         """Every held message, in order of arrival. Each resend of a message is listed separately."""
@@ -211,7 +211,7 @@ class Proxy:
         assert self._port, "the proxy has not been started"
         return f"http://{self._host}:{self._port}"
 
-    async def __aenter__(self) -> "Proxy":
+    async def __aenter__(self) -> Proxy:
         await self.start()
         return self
 

@@ -123,7 +123,7 @@ class LocalCluster:
         self._left = False
 
     @classmethod
-    def open(cls, data: Path | str) -> "LocalCluster":
+    def open(cls, data: Path | str) -> LocalCluster:
         """Open the cluster in `data`, running or not. Processes started through it exit with its `outlast up`.
 
         Raises `NotRunning` if there is no cluster, and `ProcessTrouble` if the directory is damaged.
@@ -291,7 +291,7 @@ class LocalCluster:
 
     # -------------------------------------------------------------------------------------------- up and down
 
-    async def __aenter__(self) -> "LocalCluster":
+    async def __aenter__(self) -> LocalCluster:
         try:
             await self.start()
         except AlreadyRunning:

@@ -89,7 +89,7 @@ def _reserve(port: int) -> bool:
         return True
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     except OSError:
         return True  # the file system has no locks, so `is_free` is the only check
@@ -112,5 +112,5 @@ def _reservations() -> int | None:
 def _ephemeral_start() -> int:
     try:
         return max(_FIRST + 1_000, int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0]))
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 32_768

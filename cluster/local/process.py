@@ -53,7 +53,7 @@ class Identity(NamedTuple):
     started: int
 
     @staticmethod
-    def of(pid: int) -> "Identity | None":
+    def of(pid: int) -> Identity | None:
         """The identity of the process that currently has `pid`, or None if there is none or it is a zombie."""
         stat = _stat(pid)
         # The main thread may have exited while another thread is still blocked on a disk and keeps all files open.
@@ -62,14 +62,14 @@ class Identity(NamedTuple):
         return Identity(pid, stat.started)
 
     @staticmethod
-    def mine() -> "Identity":
+    def mine() -> Identity:
         """This process."""
         mine = Identity.of(os.getpid())
         assert mine is not None, "a running process is found in /proc"
         return mine
 
     @staticmethod
-    def read(word: str) -> "Identity":
+    def read(word: str) -> Identity:
         """The inverse of `word`."""
         pid, started = word.split(":")
         return Identity(int(pid), int(started))
@@ -120,7 +120,7 @@ def _threads(pid: int) -> list[str]:
     """The thread IDs of a process. Empty if it has exited."""
     try:
         return os.listdir(f"/proc/{pid}/task")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
 
 
@@ -136,7 +136,7 @@ def _stat(task: int | str) -> _Stat | None:
     """Read the status of a process, or of a thread (`PID/task/TID`). Returns None if it does not exist."""
     try:
         text = Path(f"/proc/{task}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     # The second field is the program's name in parentheses, and may itself hold spaces and parentheses.
     fields = text[text.rindex(")") + 2 :].split()

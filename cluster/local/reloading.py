@@ -70,7 +70,7 @@ async def run_reloading(command: Sequence[str], directories: Sequence[Path], *, 
     return 0
 
 
-async def _changes(directories: list[Path], files: set[Path], stop: asyncio.Event) -> AsyncGenerator[set[str], None]:
+async def _changes(directories: list[Path], files: set[Path], stop: asyncio.Event) -> AsyncGenerator[set[str]]:
     """Yields the paths of each burst of changes, until `stop` is set."""
     try:
         import watchfiles

@@ -55,7 +55,7 @@ class Service(Process):
         folder: Path | None = None,
         tls: Path | None = None,
         detached: bool = False,
-    ) -> "Service":
+    ) -> Service:
         """One of the example shop's services: inventory, payments or orders. Their databases are in `data`.
 
         tls: the directory with the service's certificate, the CA and the tokens, as created by `layout.py`.

@@ -11,7 +11,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ..reading.json_text import json_of
 from .errors import (
@@ -63,8 +63,6 @@ _BY_STATUS: Final[Mapping[int, type[Definite]]] = {
     410: Forgotten,
 }
 
-_T = TypeVar("_T")
-
 
 class Calls:
     """Runs the calls of one client, with retries.
@@ -89,11 +87,11 @@ class Calls:
         await self._silences.close()
         await self._sender.close()
 
-    async def call(
+    async def call[T](
         self,
         method: str,
         path: str,
-        read: Callable[[Any], _T],
+        read: Callable[[Any], T],
         *,
         until_s: float,
         body: object = None,
@@ -104,7 +102,7 @@ class Calls:
         key: str | None = None,
         gid: str | None = None,
         at_least_s: float = 0.0,
-    ) -> _T:
+    ) -> T:
         """Send a request until a node answers it, and return the body as parsed by `read`. Raises `ClientError`.
 
         harmless: the call changes nothing, so it does not matter whether an earlier attempt took effect.
@@ -286,7 +284,7 @@ def rules_out_earlier_tries(status: int, code: str | None) -> bool:
     return (status == 409 and code is not None) or code == "idempotency_key_reused"
 
 
-def _result(answer: NodeResponse, read: Callable[[Any], _T], *, gone_is_done: bool) -> _T:
+def _result[T](answer: NodeResponse, read: Callable[[Any], T], *, gone_is_done: bool) -> T:
     """Parse a response. Raises `ClientError` if the call has failed for good, or `Failed` if it should be retried."""
     if answer.status >= 400:
         if answer.code == "not_found" and gone_is_done:

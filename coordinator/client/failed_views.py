@@ -14,7 +14,7 @@ from typing import Any, Final
 
 _log = logging.getLogger(__name__)
 
-_watches: ContextVar[tuple["ViewWatch", ...]] = ContextVar("outlast_view_watches", default=())
+_watches: ContextVar[tuple[ViewWatch, ...]] = ContextVar("outlast_view_watches", default=())
 
 
 class ViewWatch:

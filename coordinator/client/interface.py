@@ -16,19 +16,15 @@ import inspect
 import typing
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from typing import Any, Generic, ParamSpec, TypeVar, overload
+from typing import Any, overload
 
 from ..reading.conversion import Converter
 from ..reading.mismatch import Mismatch
 from ..reading.round_trip import written_argument
 from .results import TypedBranch
 
-P = ParamSpec("P")
-R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
 
-
-class Declaration(Generic[P, R_co]):
+class Declaration[**P, R]:
     """The name and signature of an operation. Calling it builds a branch, or a step for a `Saga`.
 
     signature: the parameters, without the branch.
@@ -38,7 +34,7 @@ class Declaration(Generic[P, R_co]):
     def __init__(self, participant: str, name: str, signature: inspect.Signature, hints: Mapping[str, Any]) -> None:
         self.participant, self.name, self.signature, self.hints = participant, name, signature, hints
 
-    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> TypedBranch[R_co]:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> TypedBranch[R]:
         """Build a branch that runs the operation.
 
         Raises `TypeError` for a missing or unknown argument, and `ValueError` for an argument that the participant
@@ -77,9 +73,9 @@ class Interface:
         self.participant = participant
 
     @overload
-    def declare(self, name: str, /) -> Callable[[Callable[P, R]], Declaration[P, R]]: ...
+    def declare[**P, R](self, name: str, /) -> Callable[[Callable[P, R]], Declaration[P, R]]: ...
     @overload
-    def declare(self, function: Callable[P, R], /) -> Declaration[P, R]: ...
+    def declare[**P, R](self, function: Callable[P, R], /) -> Declaration[P, R]: ...
     def declare(self, named: str | Callable[..., Any], /) -> Any:
         """Declare an operation with the decorated function's signature. The function's body never runs.
 

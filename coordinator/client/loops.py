@@ -19,9 +19,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from types import ModuleType
-from typing import Any, Final, Generic, TypeVar
-
-_T = TypeVar("_T")
+from typing import Any, Final
 
 _END_WITHIN_S: Final = 5.0
 """How long to wait for the thread of a loop that was told to stop."""
@@ -68,16 +66,16 @@ class _LoopWithoutThreads(asyncio.SelectorEventLoop):
         return await found
 
 
-class _Call(Generic[_T]):
+class _Call[T]:
     """A coroutine that runs in `loop` while another thread waits for it.
 
     A signal handler can interrupt the waiting thread at any point. If that thread held a lock that the loop needs, as
     it does with a `concurrent.futures.Future`, the loop would hang. So the loop never acquires a lock here.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, _T]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> None:
         self._loop, self._work = loop, work
-        self._task: asyncio.Task[_T] | None = None
+        self._task: asyncio.Task[T] | None = None
         self._error: BaseException | None = None
         self._running = threading.Lock()
         self._running.acquire()
@@ -87,7 +85,7 @@ class _Call(Generic[_T]):
         self._task = self._loop.create_task(self._work)
         self._task.add_done_callback(self._finish)
 
-    def _finish(self, task: asyncio.Task[_T]) -> None:
+    def _finish(self, task: asyncio.Task[T]) -> None:
         # Free the task in this thread. That runs a callback, in which Python would ignore a signal handler's exception.
         self._task = None
         if task.cancelled():
@@ -102,7 +100,7 @@ class _Call(Generic[_T]):
         if self._task is not None:
             self._loop.call_soon(self._task.cancel)  # after the task's first step, so that it can clean up
 
-    def wait(self, within_s: float | None) -> _T:
+    def wait(self, within_s: float | None) -> T:
         """Return the result, or raise TimeoutError. A timeout or an interruption cancels the work."""
         is_done = False
         try:
@@ -144,7 +142,7 @@ class LoopBeside:
         """Whether the caller runs in this loop."""
         return threading.current_thread() is self._thread
 
-    def begin(self, work: Coroutine[Any, Any, _T]) -> Callable[[float | None], _T]:
+    def begin[T](self, work: Coroutine[Any, Any, T]) -> Callable[[float | None], T]:
         """Schedule `work` after everything scheduled earlier.
 
         Returns a function that waits for the result, given a timeout in seconds. Interrupting that wait cancels the
@@ -184,14 +182,14 @@ class _BesideGreenlets(LoopBeside):
     def is_here(self) -> bool:
         return threading.get_native_id() == self._thread_id
 
-    def begin(self, work: Coroutine[Any, Any, _T]) -> Callable[[float | None], _T]:
+    def begin[T](self, work: Coroutine[Any, Any, T]) -> Callable[[float | None], T]:
         import gevent
         from gevent.hub import Waiter
 
         hub = gevent.get_hub()
         waiter, answered = Waiter(hub), hub.loop.async_()
         answered.start(waiter.switch, None)
-        tasks: list[asyncio.Task[_T]] = []
+        tasks: list[asyncio.Task[T]] = []
 
         def begin() -> None:
             tasks.append(self.loop.create_task(work))
@@ -200,7 +198,7 @@ class _BesideGreenlets(LoopBeside):
         def cancel() -> None:
             tasks[0].cancel()
 
-        def wait(within_s: float | None) -> _T:
+        def wait(within_s: float | None) -> T:
             try:
                 with gevent.Timeout(within_s, TimeoutError):
                     waiter.get()

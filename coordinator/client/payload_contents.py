@@ -35,7 +35,7 @@ class PayloadContents:
                 if seen.step == step:
                     continue
                 # By identity, because placeholders and arrays cannot be compared.
-                if len(items) != len(seen.items) or not all(map(is_, items, seen.items)):
+                if len(items) != len(seen.items) or not all(map(is_, items, seen.items, strict=True)):
                     affected = seen.step
             self._seen[id(container)] = _Seen(container, items, step)
             ahead += items

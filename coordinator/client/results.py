@@ -8,7 +8,7 @@ import sys
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from ..protocol.transaction import Decision, State
 from ..reading.conversion import Converter
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
 
 # ------------------------------------------------------------------------------------------------ requests
 
@@ -47,8 +45,8 @@ class Branch:
 
 
 @dataclass(frozen=True)
-class TypedBranch(Branch, Encodable, Generic[R_co]):
-    """A call of an operation that returns `R_co`: a branch for `submit`, a step for a `Saga`, or a payload.
+class TypedBranch[R](Branch, Encodable):
+    """A call of an operation that returns `R`: a branch for `submit`, a step for a `Saga`, or a payload.
 
     returns: converts the operation's result.
     """
@@ -173,7 +171,7 @@ class TransactionResult:
                 return branch
         raise KeyError(name)
 
-    def result(self, call: "TypedBranch[R] | TypedStep[R]") -> R:
+    def result[R](self, call: TypedBranch[R] | TypedStep[R]) -> R:
         """The result of a typed branch or step, as the type that its operation declares.
 
         Raises `TransactionAborted`, or `LookupError` if the transaction is undecided, the step has not finished, or

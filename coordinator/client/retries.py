@@ -17,7 +17,7 @@ This module does no I/O and reads no clock. The current time is passed in.
 
 import random
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 BACKOFF_MIN_S: Final = 0.05
 BACKOFF_MAX_S: Final = 4.0
@@ -34,8 +34,6 @@ REFUSAL_MAX_S: Final = 30.0
 """The longest time for which other calls respect a refusal. A new refusal within the same time after it expires is
 treated as part of the same overload.
 """
-
-_T = TypeVar("_T")
 
 
 def ceiling_s(failures: int) -> float:
@@ -102,21 +100,21 @@ class Retries:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal(Generic[_T]):
+class Refusal[T]:
     """A refusal that a call received, how long it applies to other calls, and the budget for their retries."""
 
-    answer: _T
+    answer: T
     until_s: float
     returns: Budget
 
 
-class Refusals(Generic[_T]):
+class Refusals[T]:
     """Recent refusals. A refusal applies only to calls that need all of the refused call's resources."""
 
     def __init__(self) -> None:
-        self._kept: dict[frozenset[str], Refusal[_T]] = {}
+        self._kept: dict[frozenset[str], Refusal[T]] = {}
 
-    def note(self, needs: frozenset[str], answer: _T, *, retry_after_s: float, now_s: float) -> None:
+    def note(self, needs: frozenset[str], answer: T, *, retry_after_s: float, now_s: float) -> None:
         """Remember the refusal of a call with these needs."""
         self._kept = {key: kept for key, kept in self._kept.items() if kept.until_s + REFUSAL_MAX_S > now_s}
         if not needs:
@@ -129,7 +127,7 @@ class Refusals(Generic[_T]):
         elif before.until_s < until_s:
             self._kept[needs] = Refusal(answer, until_s, before.returns)
 
-    def of(self, needs: frozenset[str], now_s: float) -> Refusal[_T] | None:
+    def of(self, needs: frozenset[str], now_s: float) -> Refusal[T] | None:
         """The refusal that a call with these needs can expect. If several apply, the one that lasts longest."""
         refusal = self._last(needs)
         return None if refusal is None or refusal.until_s <= now_s else refusal
@@ -139,6 +137,6 @@ class Refusals(Generic[_T]):
         refusal = self._last(needs)
         return None if refusal is None else refusal.returns
 
-    def _last(self, needs: frozenset[str]) -> Refusal[_T] | None:
+    def _last(self, needs: frozenset[str]) -> Refusal[T] | None:
         about = (kept for key, kept in self._kept.items() if key <= needs)
         return max(about, key=lambda kept: kept.until_s, default=None)

@@ -17,7 +17,7 @@ import logging
 import re
 from collections.abc import ItemsView, Iterable, Iterator
 from datetime import timedelta
-from typing import Any, Final, Generic, NoReturn, TypeVar, cast, overload
+from typing import Any, Final, NoReturn, cast, overload
 
 from ..reading.annotations import bare_types, fields_in, hint_of_part, omits_default
 from ..reading.conversion import Converter, describe
@@ -28,8 +28,6 @@ from .results import Branch, TypedBranch
 
 _log = logging.getLogger(__name__)
 
-R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
 
 _VALUE_METHODS: Final = (
     *("str", "format", "bool", "hash", "eq", "lt", "le", "gt", "ge", "len", "iter", "contains", "int", "float"),
@@ -87,7 +85,7 @@ class Returned(_Placeholder):
 
     __slots__ = ()
 
-    def __getitem__(self, key: str | int) -> "Returned":
+    def __getitem__(self, key: str | int) -> Returned:
         """Refer to a part of the result: an object's field by name, or a list's item by index."""
         return Returned(self._name, self._pointer_to(key))
 
@@ -105,7 +103,7 @@ class _TypedPlaceholder(_Placeholder):
         super().__init__(name, at)
         self._hint = hint
 
-    def __getattr__(self, name: str) -> "_TypedPlaceholder":
+    def __getattr__(self, name: str) -> _TypedPlaceholder:
         if name.startswith("_"):
             raise AttributeError(name)
         kinds = bare_types(self._hint)
@@ -125,7 +123,7 @@ class _TypedPlaceholder(_Placeholder):
             "Methods and properties are not available before that step is done"
         )
 
-    def __getitem__(self, key: str | int) -> "_TypedPlaceholder":
+    def __getitem__(self, key: str | int) -> _TypedPlaceholder:
         kind = next((kind for kind in bare_types(self._hint) if kind is not type(None)), Any)
         if getattr(kind, "__pydantic_root_model__", False):
             return self.root[key]
@@ -152,8 +150,8 @@ class Step(Returned):
         return self._name
 
 
-class TypedStep(Step, Generic[R_co]):
-    """A step whose operation returns `R_co`. returns: converts that result."""
+class TypedStep[R](Step):
+    """A step whose operation returns `R`. returns: converts that result."""
 
     __slots__ = ("returns",)
 
@@ -162,9 +160,9 @@ class TypedStep(Step, Generic[R_co]):
         self.returns = returns
 
     @property
-    def result(self) -> R_co:
+    def result(self) -> R:
         """A placeholder for the result. Pass it, or one of its fields, as an argument of a later step."""
-        return cast("R_co", _TypedPlaceholder(self._name, "", self.returns.hint))
+        return cast("R", _TypedPlaceholder(self._name, "", self.returns.hint))
 
     def __getitem__(self, key: str | int) -> Any:
         """Refer to a part of the result without any check of its name or type."""
@@ -191,7 +189,7 @@ class Saga:
         self._contents = PayloadContents()
 
     @overload
-    def step(
+    def step[R](
         self, call: TypedBranch[R], /, *, name: str | None = None, after: After = None, timeout_s: float | None = None
     ) -> TypedStep[R]: ...
     @overload
@@ -217,7 +215,7 @@ class Saga:
         return self._add("step", name, after, participant=participant, payload=payload, timeout_s=timeout_s)
 
     @overload
-    def pivot(
+    def pivot[R](
         self, call: TypedBranch[R], /, *, name: str | None = None, after: After = None, timeout_s: float | None = None
     ) -> TypedStep[R]: ...
     @overload
@@ -243,7 +241,7 @@ class Saga:
         return self._add("pivot", name, after, participant=participant, payload=payload, timeout_s=timeout_s)
 
     @overload
-    def retry(self, call: TypedBranch[R], /, *, name: str | None = None, after: After = None) -> TypedStep[R]: ...
+    def retry[R](self, call: TypedBranch[R], /, *, name: str | None = None, after: After = None) -> TypedStep[R]: ...
     @overload
     def retry(self, participant: str, payload: Any = None, *, name: str | None = None, after: After = None) -> Step: ...
     def retry(

@@ -134,5 +134,5 @@ def _url_of_leader(body: Any) -> str | None:
         if body["leader"] is None:
             return None
         return next((str(row["url"]) for row in body["nodes"] if row["id"] == body["leader"]), "")
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         return ""  # a proxy, or a node that refuses to tell

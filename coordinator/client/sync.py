@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequen
 from contextlib import AbstractContextManager
 from functools import partial, wraps
 from types import TracebackType
-from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Final, Self
 
 from .client import Client
 from .loops import loop_beside
@@ -34,9 +34,6 @@ _log = logging.getLogger(__name__)
 
 _CLOSE_WITHIN_S: Final = 5.0
 """How long an exiting program waits for connections to close."""
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 
 class _Worker:
@@ -51,7 +48,7 @@ class _Worker:
         # are scheduled after it anyway.
         asyncio.run_coroutine_threadsafe(client.__aenter__(), self._beside.loop)
 
-    def wait_for(self, work: Coroutine[Any, Any, _T], within_s: float | None = None, *, is_last: bool = False) -> _T:
+    def wait_for[T](self, work: Coroutine[Any, Any, T], within_s: float | None = None, *, is_last: bool = False) -> T:
         """Run `work` and return its result. Interrupting the caller cancels the work.
 
         is_last: reject any later work, because the loop stops afterwards and its callers would wait forever.
@@ -118,11 +115,11 @@ class _ProcessState:
         """Closes the worker once. In a forked child, it only detaches the worker."""
 
 
-def _call(method: Callable[Concatenate[Client, _P], Coroutine[Any, Any, _T]]) -> Callable[Concatenate[Any, _P], _T]:
+def _call[**P, T](method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
     """Wrap a coroutine method of `Client` as a blocking method."""
 
     @wraps(method)
-    def call(self: "SyncClient", /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
         worker = self._working()
         named = {name: _consumed(value) for name, value in kwargs.items()}
         return worker.wait_for(method(worker.client, *map(_consumed, args), **named))
@@ -135,11 +132,13 @@ def _consumed(argument: Any) -> Any:
     return list(argument) if isinstance(argument, Iterator) else argument
 
 
-def _each(method: Callable[Concatenate[Client, _P], AsyncIterator[_T]]) -> Callable[Concatenate[Any, _P], Iterator[_T]]:
+def _each[**P, T](
+    method: Callable[Concatenate[Client, P], AsyncIterator[T]],
+) -> Callable[Concatenate[Any, P], Iterator[T]]:
     """Wrap an async iterator method of `Client` as a blocking iterator."""
 
     @wraps(method)
-    def each(self: "SyncClient", /, *args: _P.args, **kwargs: _P.kwargs) -> Iterator[_T]:
+    def each(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         worker = self._working()
         found = method(worker.client, *args, **kwargs)
         while (item := worker.wait_for(_next(found))) is not None:
@@ -148,7 +147,7 @@ def _each(method: Callable[Concatenate[Client, _P], AsyncIterator[_T]]) -> Calla
     return each
 
 
-async def _next(found: AsyncIterator[_T]) -> _T | None:
+async def _next[T](found: AsyncIterator[T]) -> T | None:
     return await anext(found, None)
 
 
@@ -243,7 +242,7 @@ class SyncClient:
         worker = self._working()
         return block(partial(self._wait_for, worker), worker.client.transaction(wait=wait, **settings))
 
-    def _wait_for(self, worker: _Worker, work: Coroutine[Any, Any, _T]) -> _T:
+    def _wait_for[T](self, worker: _Worker, work: Coroutine[Any, Any, T]) -> T:
         """Wait for `work`. As a bound method, it keeps the client from being collected and closed during a block."""
         return worker.wait_for(work)
 

@@ -38,7 +38,7 @@ from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequenc
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self, cast, runtime_checkable
 
 from ..protocol.transaction import State
 from .adapters import source_of, watch_transaction
@@ -84,8 +84,6 @@ _OTHER_BRANCHES: Final = (
 
 Until = Literal["decided", "ended"]
 """What a block waits for when it exits: the decision, or until the commit is visible in every database."""
-
-_T = TypeVar("_T")
 
 
 class HooksPending(OutcomeUnknown):
@@ -156,7 +154,7 @@ class ApplicationTransaction:
 
     def __init__(
         self,
-        client: "Client",
+        client: Client,
         *,
         timeout_s: float,
         key: str | None,
@@ -442,13 +440,12 @@ class ApplicationTransaction:
 
     async def _begin(self, name: str, source: Any, options: dict[str, Any]) -> OpenBranch:
         adapter = source if hasattr(source, "outlast_begin") else source_of(source, **options)
-        opened: OpenBranch
         # The application's own source may be a subclass of an adapter, whose `outlast_begin` must not be bypassed.
         if adapter is not source and hasattr(adapter, "begin_within"):
             opened = await adapter.begin_within(self.gid, name, self._database_limit_s)
         else:
             opened = await adapter.outlast_begin(self.gid, name)
-        return opened
+        return cast("OpenBranch", opened)
 
     def _database_limit_s(self) -> float:
         return self.left_s + DATABASE_GRACE_S
@@ -651,7 +648,7 @@ def log_overdue_prepare(gid: str, branch: str) -> None:
     )
 
 
-async def _finish(work: "Coroutine[Any, Any, _T] | asyncio.Task[_T]") -> _T:
+async def _finish[T](work: Coroutine[Any, Any, T] | asyncio.Task[T]) -> T:
     """Returns the result of `work`. If the caller is cancelled meanwhile, the cancellation is raised afterwards."""
     task = work if isinstance(work, asyncio.Task) else asyncio.get_running_loop().create_task(work)
     cancelled: asyncio.CancelledError | None = None

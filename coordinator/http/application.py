@@ -64,7 +64,7 @@ class Application:
         self.warnings = InputWarnings()
         self.routing = Routing([*api.routes(), *api.streams()])
 
-    def call(self, head: Head) -> "Call | None":
+    def call(self, head: Head) -> Call | None:
         """The handler for requests with this head, or None if the route streams and therefore needs aiohttp."""
         call = Call(self, head)
         return None if call.streams else call

@@ -145,7 +145,7 @@ class Forwarder:
             )
         return self._session
 
-    def _headers(self, given: MultiMapping[str], caller: Caller, extra: dict[str, str]) -> "CIMultiDict[str]":
+    def _headers(self, given: MultiMapping[str], caller: Caller, extra: dict[str, str]) -> CIMultiDict[str]:
         headers = CIMultiDict(extra)
         headers[PASSED_ON] = self._config.node
         headers["User-Agent"] = USER_AGENT

@@ -11,7 +11,7 @@ because it is overloaded, the client receives that response with its `Retry-Afte
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aiohttp import web
 
@@ -39,8 +39,6 @@ _LOOK_ANYHOW_S: Final = 1.0
 
 _NOT_HERE: Final = (NotLeader, ShuttingDown, OutcomeUnknown)
 """Local errors after which another node may be able to serve the request."""
-
-_T = TypeVar("_T", HttpResponse, web.StreamResponse)
 
 
 class Relay:
@@ -140,17 +138,17 @@ class Relay:
         advice = "See GET /v1/reconciliation"
         return await self._search(request, here, there, failed, began_s, advice, repeatable=False)
 
-    async def _search(
+    async def _search[T: (HttpResponse, web.StreamResponse)](
         self,
         request: Request | web.Request,
-        here: Callable[[], Awaitable[_T]],
-        there: Callable[[str, float, float], Awaitable[_T]],
+        here: Callable[[], Awaitable[T]],
+        there: Callable[[str, float, float], Awaitable[T]],
         failed: OutlastError,
         began_s: float,
         advice: str,
         *,
         repeatable: bool = True,
-    ) -> _T:
+    ) -> T:
         """Retry until `there` succeeds at a leader, or `here` succeeds because this node has become the leader.
 
         there: called with the leader, the time that leaders have spent on the request, and how much longer the request
@@ -260,7 +258,7 @@ def _was_not_looked_at(answer: HttpResponse | web.StreamResponse) -> bool:
     return answer.status in (401, 403, 408, 413) or answer.headers.get("Outlast-Code") == "too_many_connections"
 
 
-def _given_up(exchange: "asyncio.Future[HttpResponse]") -> None:
+def _given_up(exchange: asyncio.Future[HttpResponse]) -> None:
     """Retrieve the error of a request that failed just when it was cancelled: its caller has gone on by then."""
     if not exchange.cancelled():
         exchange.exception()

@@ -74,7 +74,7 @@ class CopyHeader:
         return {name: getattr(self, name) for name in self.__slots__}
 
     @classmethod
-    def of(cls, plain: object) -> "CopyHeader":
+    def of(cls, plain: object) -> CopyHeader:
         """The inverse of `to_plain`. Raises `CopyBroken`. Fields added by later versions are ignored."""
         if not isinstance(plain, dict):
             raise CopyBroken("the backup header is not a map")

@@ -32,7 +32,7 @@ def decode_command(command: bytes) -> tuple[Header, list[Entry]]:
     """The inverse of `encode_command`. Raises `Malformed`, or its subclass `Newer`; see "What is not understood"."""
     try:
         _version, epoch, at, entries = _COMMAND.decode(command)
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         return _decode_stepwise(command)
     return Header(epoch=epoch, at=at), entries
 

@@ -7,14 +7,12 @@ that carries it, and the result stays compressed until a client asks for it.
 
 import re
 import zlib
-from typing import Final, TypeVar
+from typing import Final
 
 from ..protocol.entries import BranchVote, Decided, Progressed, Reconciled
 from ..protocol.record import replace
 from ..protocol.transaction import Branch
 from ..reading.json_text import Malformed
-
-_WithVotes = TypeVar("_WithVotes", bound=Decided | Progressed | Reconciled)
 
 LARGE: Final = 4 << 10
 """Results of at least this size are compressed, which takes about 0.1 ms. Most results are far smaller."""
@@ -29,7 +27,7 @@ _BARE_POINT: Final = re.compile(rb"\.(?<=[0-9]\.)(?=[,\]}]|\Z)")
 _STRING_OR_BARE_POINT: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|' + _BARE_POINT.pattern)
 
 
-def lean(entry: _WithVotes) -> _WithVotes:
+def lean[WithVotes: Decided | Progressed | Reconciled](entry: WithVotes) -> WithVotes:
     """The same entry, with large results compressed where that makes them smaller."""
     return replace(entry, votes=tuple([_lean(vote) for vote in entry.votes]))
 

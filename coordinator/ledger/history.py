@@ -49,11 +49,11 @@ class Chunk(NamedTuple):
     since: int
     size: int
     first: int
-    above: "array[int]"
+    above: array[int]
     packed: bytes
 
     @classmethod
-    def of(cls, since: int, numbers: list[int], rows: list[bytes], packed: bytes | None = None) -> "Chunk":
+    def of(cls, since: int, numbers: list[int], rows: list[bytes], packed: bytes | None = None) -> Chunk:
         """Build a chunk of these rows. Pass `packed` if their compressed form is already at hand."""
         span = numbers[-1] - numbers[0]
         above = array(
@@ -171,7 +171,7 @@ class ExpiredHistory:
         else:
             self._chunks.append(Chunk.of(since, numbers, rows, packed))
 
-    def copy(self) -> "ExpiredHistory":
+    def copy(self) -> ExpiredHistory:
         """An independent copy."""
         copy = ExpiredHistory()
         copy._chunks, copy._latest, copy._since = self._chunks.copy(), self._latest.copy(), self._since

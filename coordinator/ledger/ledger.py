@@ -341,11 +341,11 @@ class Ledger(LedgerState):
 
     # -------------------------------------------------------------------------------------------- restoring
 
-    def beside(self) -> "Ledger":
+    def beside(self) -> Ledger:
         """Return an empty ledger to decode a backup into. It is limited to the cluster's level, so replicas agree."""
         return Ledger(self.cluster, understands=self.level)
 
-    def become(self, copy: "Ledger", *, epoch: int, at: int) -> None:
+    def become(self, copy: Ledger, *, epoch: int, at: int) -> None:
         """Replace the state with the restored backup `copy`, starting at this epoch and timestamp."""
         # A participant that has already registered here keeps its new URL, and also gets its topics from the backup.
         here = [
@@ -354,7 +354,7 @@ class Ledger(LedgerState):
         ]
         self.participants = {**copy.participants, **{each.name: each for each in here}}
         self.floor, self.keys, self.unfinished, self.kept = copy.floor, copy.keys, copy.unfinished, copy.kept
-        self._table = copy._table  # noqa: SLF001  # both objects are ledgers
+        self._table = copy._table  # both objects are ledgers
         self.outlines = copy.outlines
         self.level = max(self.level, copy.level)
         self.epoch = epoch
@@ -495,7 +495,7 @@ class Ledger(LedgerState):
             elif not self.restored.feed(name, value, self.beside):
                 raise Newer(f"the unknown section {name[:40]!r}")
 
-    def fork(self) -> "Ledger":
+    def fork(self) -> Ledger:
         """Return an independent copy without callbacks, for model checkers that explore many futures of one state."""
         copy = Ledger(self.cluster, understands=self.understands)
         copy.level = self.level

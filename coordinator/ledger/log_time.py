@@ -74,7 +74,7 @@ class LogTime:
         if ahead != self.ahead and abs(ahead) <= LAST_MS:
             self.differences = (*self.differences, (self.at, ahead))[-DIFFERENCES_MAX:]
 
-    def restored(self, copied: "LogTime", at: int) -> "LogTime":
+    def restored(self, copied: LogTime, at: int) -> LogTime:
         """The log time after a backup is restored at `at`. Restored transactions age from the time of the restore."""
         if self.began is None and copied.began is None:
             return self
@@ -137,7 +137,7 @@ class LogTime:
 
     # -------------------------------------------------------------------------------------------- snapshots
 
-    def copy(self) -> "LogTime":
+    def copy(self) -> LogTime:
         """An independent copy."""
         return LogTime(self.at, self.began, self.differences)
 
@@ -146,7 +146,7 @@ class LogTime:
         return [self.at, self.began, [list(difference) for difference in self.differences]]
 
     @classmethod
-    def of(cls, plain: Any) -> "LogTime":
+    def of(cls, plain: Any) -> LogTime:
         """The inverse of `to_plain`. Raises `Malformed`, or a built-in error for a value of the wrong shape."""
         at, began, differences = plain
         found = tuple((since, ahead) for since, ahead in differences)

@@ -81,7 +81,7 @@ class LostRange:
         return [self.low, self.high, self.since, list(self.without)]
 
     @classmethod
-    def of(cls, plain: Any) -> "LostRange":
+    def of(cls, plain: Any) -> LostRange:
         """The inverse of `to_plain`. Raises `Malformed`."""
         low, high, since, without = plain
         if not all(type(number) is int for number in (low, high, since)) or not 0 <= low <= high:

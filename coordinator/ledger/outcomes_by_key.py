@@ -189,7 +189,7 @@ class OutcomesByKey:
                 self._note(number, place)
             self._buckets[place] = self._buckets.get(place, b"") + outlines
 
-    def copy(self) -> "OutcomesByKey":
+    def copy(self) -> OutcomesByKey:
         """An independent copy."""
         copy = OutcomesByKey(self._cluster)
         copy._buckets, copy._count = self._buckets.copy(), self._count

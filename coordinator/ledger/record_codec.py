@@ -41,7 +41,7 @@ class _Field:
     """Types that are stored unchanged."""
 
     @classmethod
-    def of(cls, field: FieldInfo) -> "_Field":
+    def of(cls, field: FieldInfo) -> _Field:
         types: set[type] = set()
         words: dict[object, Enum] = {}
         item = None
@@ -98,7 +98,7 @@ class RecordCodec:
     def to_plain(self, record: Record) -> list[Any]:
         """Lists for `to_msgpack`. Records without fields to leave out stay in them as they are."""
         kind = type(record)
-        plain = [self._tags[kind], *structs.astuple(record)]
+        plain: list[Any] = [self._tags[kind], *structs.astuple(record)]
         defaults = self._defaults[kind]
         while plain[-1] == defaults[len(plain) - 1]:
             plain.pop()

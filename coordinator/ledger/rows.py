@@ -203,7 +203,7 @@ class Rows:
         self._frozen = set(self._chunks)
         return list(self._chunks.items())
 
-    def copy(self) -> "Rows":
+    def copy(self) -> Rows:
         """An independent map."""
         self._frozen = set(self._chunks)
         copy = Rows()
@@ -300,7 +300,7 @@ class Keys:
             for place, bucket in self._buckets.items()
         }
 
-    def copy(self) -> "Keys":
+    def copy(self) -> Keys:
         """An independent index."""
         copy = Keys()
         copy._buckets, copy._count = dict(self._buckets), self._count

@@ -43,7 +43,7 @@ class Gid(NamedTuple):
         return f"{self.cluster}-{self.epoch}-{self.sequence}"
 
     @staticmethod
-    def parse(text: str) -> "Gid | None":
+    def parse(text: str) -> Gid | None:
         """Parse a gid in its canonical spelling; return None for any other text."""
         # Longer texts bypass the cache, because any client can send them.
         return _parsed(text) if len(text) <= _GID_LENGTH else None
@@ -54,7 +54,7 @@ class Gid(NamedTuple):
         return _number_in(cluster, text) if len(text) <= _GID_LENGTH else None
 
     @staticmethod
-    def of_number(cluster: str, number: int) -> "Gid":
+    def of_number(cluster: str, number: int) -> Gid:
         """The inverse of `number`."""
         return Gid(cluster, number >> _SEQUENCE_BITS, number & ((1 << _SEQUENCE_BITS) - 1))
 

@@ -214,7 +214,7 @@ class Transaction(Record, frozen=True, tag=1, gc=False):
         return False
 
     @property
-    def heuristic(self) -> "Heuristic | None":
+    def heuristic(self) -> Heuristic | None:
         """The heuristic outcome, whether acknowledged or not; None if the transaction is on its normal course."""
         found = Heuristic.INCOMPLETE if self.incomplete and self.decision is _COMMIT else None
         if self.hazard:
@@ -242,7 +242,7 @@ class Transaction(Record, frozen=True, tag=1, gc=False):
                 size += len(branch.compressed)
         return size
 
-    def with_branch(self, name: str, **changes: Any) -> "Transaction":
+    def with_branch(self, name: str, **changes: Any) -> Transaction:
         """Return a copy with these changes to one branch, or the same object if nothing changes."""
         branches = tuple([replace(each, **changes) if each.name == name else each for each in self.branches])
         return self if branches == self.branches else replace(self, branches=branches)
@@ -258,7 +258,7 @@ class Transaction(Record, frozen=True, tag=1, gc=False):
         enlisted = {branch.name for branch in self.branches}
         return enlisted <= set(names) <= enlisted.union(self.named)
 
-    def sealed(self, names: Collection[str]) -> "Transaction":
+    def sealed(self, names: Collection[str]) -> Transaction:
         """This active transaction once it is sealed with these branches; see `can_seal`."""
         used = [Branch(name=name, participant=name, payload=ENLISTED_PAYLOAD) for name in self.named if name in names]
         return replace(self, branches=(*self.branches, *used), active=False, named=(), opener=None)
@@ -320,7 +320,7 @@ class Tally(Record, frozen=True):
     silences: Mapping[str, str] | None = None
     steps: Mapping[str, Done | Started] = {}
 
-    def heard(self, answer: Answer) -> "Tally":
+    def heard(self, answer: Answer) -> Tally:
         """Return this tally with `answer` added, or the same object if the answer is nothing new."""
         branch = answer.branch
         match answer:
@@ -334,7 +334,7 @@ class Tally(Record, frozen=True):
                 return replace(self, contradictions={**self.contradictions, branch: answer.state})
         return self
 
-    def asked_to_abort(self, reason: str) -> "Tally":
+    def asked_to_abort(self, reason: str) -> Tally:
         """Return this tally with a request to abort recorded. The first reason wins."""
         return self if self.abort_reason is not None else replace(self, abort_reason=reason)
 

@@ -168,7 +168,7 @@ def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:
     # Python's own substitution would miss the variable in `list[Model[T]]`, so the annotation is rebuilt.
     origin, old = typing.get_origin(hint), typing.get_args(hint)
     new = tuple(_substituted(part, arguments) for part in old)
-    if all(map(operator.is_, old, new)):
+    if all(map(operator.is_, old, new, strict=True)):
         return hint
     generic: Any = typing.Union if origin is types.UnionType else origin
     return generic[new[0] if len(new) == 1 else new]

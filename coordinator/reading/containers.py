@@ -3,8 +3,6 @@
 A conversion returns `NotImplemented` for a value of another JSON type, which another member of a union may accept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -50,7 +48,7 @@ def _key(keys: Converter, key: str) -> Any:
     except Mismatch as mismatch:
         try:
             return keys.convert(msgspec.json.decode(key))
-        except (msgspec.DecodeError, ValueError):
+        except msgspec.DecodeError, ValueError:
             raise Mismatch(f"has the key {key!r:.60}, which {mismatch.problem}") from None
 
 

@@ -388,7 +388,7 @@ def pydantic_input(hint: Any, value: Any) -> Any:
 
 
 def _constrained_afterwards(hint: Any) -> Callable[[Any], Any]:
-    """Builds a type that Pydantic cannot, such as `typing.TypedDict` on Python 3.11, and then applies `Annotated`."""
+    """Builds a type that Pydantic cannot build, and then applies `Annotated`."""
     import pydantic
 
     inner, *metadata = typing.get_args(hint)

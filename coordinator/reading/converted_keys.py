@@ -40,7 +40,7 @@ class ConvertedKeys(dict[Any, Any]):
     def __delitem__(self, key: Any) -> None:
         super().__delitem__(self._resolve(key))
 
-    def copy(self) -> "ConvertedKeys":
+    def copy(self) -> ConvertedKeys:
         """Like `dict.copy`, but keeps the aliases."""
         return copy.copy(self)
 

@@ -141,7 +141,7 @@ def json_value(text: bytes | str) -> Any:
     """The value of a JSON text in UTF-8, -16 or -32. Raises `Malformed`; NaN and Infinity are not JSON."""
     try:
         return _decoded(text)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return _read_slowly(text)
 
 
@@ -152,7 +152,7 @@ def json_request(text: bytes) -> Any:
         # Every field has a colon, so a dropped duplicate lowers the count, unless an escaped colon makes up for it.
         if _PLAIN_ENCODER.encode(value).count(b":") == text.count(b":") and not _has_escaped_colon(text):
             return value
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         pass
     return _read_slowly(text, _each_once)
 
@@ -335,12 +335,12 @@ def _place_of_fault(value: Any, convert: Callable[[Any], Any]) -> str:
     try:
         while not isinstance(value, dict | list | tuple):
             value = convert(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ""
     for name, part in value.items() if isinstance(value, dict) else enumerate(value):
         try:
             _plain(part, convert)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return (f".{name}" if isinstance(value, dict) else f"[{name}]") + _place_of_fault(part, convert)
     return ""
 

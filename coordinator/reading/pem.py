@@ -20,7 +20,7 @@ def first_expiry(path: Path) -> datetime | None:
     """When the first of the certificates in a file expires; None for a format that only OpenSSL can read."""
     try:
         return min(each.not_valid_after_utc for each in x509.load_pem_x509_certificates(path.read_bytes()))
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         return None
 
 
@@ -41,7 +41,7 @@ def why_refused(certificate: Path, key: Path | None = None) -> str | None:
                 f"{certificate} begins with another certificate: the one for {key} must come first, and those of its "
                 "CAs after it"
             )
-    except (OSError, TypeError, ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except OSError, TypeError, ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         pass  # a different problem, which the caller already reports
     return None
 

@@ -70,7 +70,7 @@ def check_result(converter: Converter, value: Any) -> None:
     """Raises `Mismatch` if a reader would restore the result `value` as something else."""
     try:
         written = json_value(json_of(value))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return  # the participant refuses it as `result_not_json` when it encodes the result
     _compare(value, converter.restore(written, None), "", converter.hint, validated=_parts(value) is None)
 
@@ -347,7 +347,7 @@ def _text(value: Any) -> bytes | None:
     """The JSON of a value, or None if only its model knows how to write it."""
     try:
         return json_of(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
 
 

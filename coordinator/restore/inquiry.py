@@ -23,7 +23,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ..config import NodeConfig
 from ..errors import OutlastError
@@ -54,7 +54,6 @@ from .saga_inquiry import SagaInquiry
 
 _log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
 _GIDS_AT_ONCE: Final = 50
 """Transactions per query. Outlast's own participants accept up to 100."""
@@ -231,7 +230,7 @@ class Inquiry:
             judged.append((gid, decide_unknown(gid, records, without, listed, is_fenced=self._fenced == lost.high)))
         judged += await self._sagas.judged(asked, sagas, unseen, told, without)
         progress = await self._carry_out(judged)
-        progress |= any(await asyncio.gather(*map(self._send_missed_decisions, asked.values(), views)))
+        progress |= any(await asyncio.gather(*map(self._send_missed_decisions, asked.values(), views, strict=True)))
         known = not self._undecided(lost) and self._sagas.over(asked, lost)
         quiet = known and all(
             name in without or (view.exhaustive and not view.prepared and not view.newer_epoch)
@@ -478,7 +477,7 @@ class Inquiry:
                 )
 
 
-def looked_at(all_of_them: list[_T], round_: int, participants: int) -> list[_T]:
+def looked_at[T](all_of_them: list[T], round_: int, participants: int) -> list[T]:
     """The items for this round. They rotate, because the first ones may wait for a participant that is down."""
     most = min(_PER_ROUND, max(_GIDS_AT_ONCE, _QUESTIONS_PER_ROUND // max(1, participants)))
     first = round_ * most % max(1, len(all_of_them))

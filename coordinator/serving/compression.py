@@ -49,7 +49,7 @@ class Decompressor:
         self._encoding = encoding
         self._stream: zlib._Decompress | None = None
 
-    async def feed(self, data: bytes) -> AsyncGenerator[bytes, None]:
+    async def feed(self, data: bytes) -> AsyncGenerator[bytes]:
         """Yields what `data` expands to, and lets other tasks run between steps. Raises `DamagedBody`."""
         for start in range(0, len(data), _STEP_INPUT_BYTES):
             rest = data[start : start + _STEP_INPUT_BYTES]

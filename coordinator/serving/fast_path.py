@@ -58,7 +58,7 @@ class Connection(asyncio.Protocol):
         heads: Heads[Call],
         clients: Clients,
         others: Callable[[float | None], FallbackConnection],
-        own: "set[Connection]",
+        own: set[Connection],
         *,
         cancels: bool,
     ) -> None:

@@ -8,7 +8,7 @@ is deposed, its clients retry, and the next leader gets the same load.
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final, TypeVar
+from typing import Final
 
 BYTES_AT_ONCE: Final = 128 << 10
 """How many bytes are worked on before other work gets its turn."""
@@ -19,13 +19,12 @@ LARGE: Final = 4 << 10
 HUGE: Final = 32 << 10
 """Larger pieces of work are done on a thread."""
 
-_T = TypeVar("_T")
 
 _thread: Final = ThreadPoolExecutor(1, "huge")
 """A single thread, because each busy thread holds the GIL against the event loop for milliseconds at a time."""
 
 
-async def aside(size: int, work: Callable[[], _T]) -> _T:
+async def aside[T](size: int, work: Callable[[], T]) -> T:
     """Run `work`, in a thread if its input of `size` bytes is huge. `work` must not change shared state."""
     return work() if size <= HUGE else await asyncio.get_running_loop().run_in_executor(_thread, work)
 

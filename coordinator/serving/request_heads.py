@@ -7,7 +7,7 @@ aiohttp.
 
 import re
 from collections.abc import Callable
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from multidict import CIMultiDict, CIMultiDictProxy, MultiMapping
@@ -52,10 +52,7 @@ class Head(NamedTuple):
     certified: str
 
 
-_T = TypeVar("_T")
-
-
-class ParsedHead(NamedTuple, Generic[_T]):
+class ParsedHead[T](NamedTuple):
     """A parsed request head, and the handler that was created for it.
 
     length: the length of the body.
@@ -63,33 +60,33 @@ class ParsedHead(NamedTuple, Generic[_T]):
     to_head: whether the method is HEAD.
     """
 
-    call: _T
+    call: T
     headers: MultiMapping[str]
     length: int
     last: bool
     to_head: bool
 
 
-class _Cache(dict[bytes, ParsedHead[_T]]):
+class _Cache[T](dict[bytes, ParsedHead[T]]):
     """Parsed heads by their bytes. Unlike a plain dict, it can be referenced weakly."""
 
 
-class Heads(Generic[_T]):
+class Heads[T]:
     """The parser and cache of request heads for one server.
 
     call: creates the handler for a head, or returns None if aiohttp must handle the request. The head may lack the
         headers that vary per request: the content length, the idempotency key and the trace context.
     """
 
-    def __init__(self, call: Callable[[Head], _T | None], *, secure: bool) -> None:
+    def __init__(self, call: Callable[[Head], T | None], *, secure: bool) -> None:
         self._call, self._secure = call, secure
-        self._uncertified: _Cache[_T] = _Cache()
+        self._uncertified: _Cache[T] = _Cache()
         self._known = WeakValueDictionary({"": self._uncertified})
         """A cache for each certificate's name, since equal heads may come from different callers. It lasts as long as
         a connection uses it.
         """
 
-    def known(self, *, certified: str) -> dict[bytes, ParsedHead[_T]]:
+    def known(self, *, certified: str) -> dict[bytes, ParsedHead[T]]:
         """The cached heads of the clients whose certificate has this name; see `Head`."""
         cache = self._known.get(certified)
         if cache is None:
@@ -101,7 +98,7 @@ class Heads(Generic[_T]):
         for cache in self._known.values():
             cache.clear()
 
-    def read(self, raw: bytes, *, certified: str) -> ParsedHead[_T] | None:
+    def read(self, raw: bytes, *, certified: str) -> ParsedHead[T] | None:
         """Parse a head that is not in the cache. Return None if aiohttp must handle the request."""
         apart = _APART.findall(raw)
         common = _APART.sub(b"", raw) if apart else raw
@@ -121,7 +118,7 @@ class Heads(Generic[_T]):
             self._remember(raw, known, certified=certified)
         return known
 
-    def _read(self, raw: bytes, *, certified: str) -> ParsedHead[_T] | None:
+    def _read(self, raw: bytes, *, certified: str) -> ParsedHead[T] | None:
         plain = _PLAIN.fullmatch(raw) if len(raw) <= LONGEST else None
         if plain is None:
             return None
@@ -159,7 +156,7 @@ class Heads(Generic[_T]):
         self._remember(raw, known, certified=certified)
         return known
 
-    def _remember(self, raw: bytes, known: ParsedHead[_T], *, certified: str) -> None:
+    def _remember(self, raw: bytes, known: ParsedHead[T], *, certified: str) -> None:
         remembered = self.known(certified=certified)
         if len(remembered) >= _REMEMBERED:
             remembered.clear()

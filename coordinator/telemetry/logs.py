@@ -79,7 +79,7 @@ def _capture_interpreter_output() -> None:
         if failure.exc_type is not SystemExit:
             _log.error("unhandled exception in %s", failure.thread, exc_info=failure.exc_value)
 
-    def in_finalizer(failure: "sys.UnraisableHookArgs") -> None:
+    def in_finalizer(failure: sys.UnraisableHookArgs) -> None:
         _log.error("%s", failure.err_msg or "exception in a finalizer", exc_info=failure.exc_value)
 
     logging.captureWarnings(capture=True)

@@ -52,7 +52,7 @@ class MethodParameters:
 def _signature_of(method: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
     try:
         return inspect.signature(method, follow_wrapped=follow_wrapped)
-    except (TypeError, ValueError):  # a mock, or a function that is written in C
+    except TypeError, ValueError:  # a mock, or a function that is written in C
         return inspect.Signature([inspect.Parameter("args", inspect.Parameter.VAR_POSITIONAL)])
 
 

@@ -12,23 +12,18 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from .generator_exit import Cleanup, cleanup_in_thread, running_cleanup
 from .running import RunningCall, current_call, used_too_late
 from .write_history import Blocks, entered_blocks
 
-_T = TypeVar("_T")
-
 
 class Bridge:
-    """Connects the threads of `call` to its task. Create it on the event loop.
+    """Connects the threads of `call` to its task. Create it on the event loop."""
 
-    deadline_s: the loop's time from which a request to cancel the task is never attributed to a task group.
-    """
-
-    def __init__(self, call: RunningCall, deadline_s: float) -> None:
-        self.call, self._deadline_s = call, deadline_s
+    def __init__(self, call: RunningCall) -> None:
+        self.call = call
         self.is_used = False
         """Whether a thread has sent work that may have reached the database."""
         self._loop, self._loop_thread = asyncio.get_running_loop(), threading.get_ident()
@@ -46,11 +41,11 @@ class Bridge:
         """Whether the caller is on the event loop's thread."""
         return threading.get_ident() == self._loop_thread
 
-    def run(self, work: Callable[[], Awaitable[_T]], *, sends_sql: bool = True) -> _T:
+    def run[T](self, work: Callable[[], Awaitable[T]], *, sends_sql: bool = True) -> T:
         """Awaits `work()` in the call's task, and blocks until it ends. Raises `RuntimeError` if the call is over."""
         if self.on_loop:
             raise RuntimeError("a synchronous branch cannot be used on the event loop, which it would block forever")
-        reply: Future[_T] = Future()
+        reply: Future[T] = Future()
         thread = None if current_call.get() is self.call else threading.get_ident()
         with self._lock:
             if self._is_closed:
@@ -77,7 +72,8 @@ class Bridge:
                 if self._requests:
                     await self._answer(*self._requests[0])
                     self._requests.popleft()
-                    self._raise_cancellation(task, cancelling)
+                    if task.cancelling() > cancelling:  # the work has turned a cancellation into something else
+                        raise asyncio.CancelledError
                 else:
                     await self._arrived.wait()
                     self._arrived.clear()
@@ -91,17 +87,9 @@ class Bridge:
                 reply.set_exception(_Closed())
             self._requests.clear()
 
-    def _raise_cancellation(self, task: asyncio.Task[Any], earlier_requests: int) -> None:
-        """Raises `CancelledError` if the last piece of work has turned a cancellation into something else."""
-        while task.cancelling() > earlier_requests:
-            if not self.call.tree.has_tasks or self._loop.time() >= self._deadline_s:
-                raise asyncio.CancelledError
-            # Before Python 3.13, a task group whose task fails does not always withdraw its own request to cancel.
-            task.uncancel()
-
-    async def _on_behalf_of(
-        self, thread: int | None, outer: Blocks, cleanup: Cleanup, work: Callable[[], Awaitable[_T]]
-    ) -> _T:
+    async def _on_behalf_of[T](
+        self, thread: int | None, outer: Blocks, cleanup: Cleanup, work: Callable[[], Awaitable[T]]
+    ) -> T:
         """Awaits `work()` in the state of the thread that has sent it, because one task serves all threads."""
         # Other threads are assumed to work for the blocks that the function's own thread has entered.
         entered_blocks.set(tuple(dict.fromkeys(outer + self._blocks.get(None, ()) + self._blocks.get(thread, ()))))
@@ -114,7 +102,7 @@ class Bridge:
             self._blocks[thread] = tuple(each for each in entered_blocks.get() if each not in inherited)
 
     @staticmethod
-    async def _answer(reply: Future[_T], work: Callable[[], Awaitable[_T]]) -> None:
+    async def _answer[T](reply: Future[T], work: Callable[[], Awaitable[T]]) -> None:
         try:
             reply.set_result(await work())
         except Exception as error:  # noqa: BLE001  # it is raised in the thread

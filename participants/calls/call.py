@@ -205,7 +205,7 @@ class Call(NamedTuple):
     async def _in_thread(self, call: RunningCall, placement: Placement, deadline_s: float) -> Any:
         branch: Any = call.branch
         published = len(branch.events)
-        threaded = ThreadedCall(call, placement, deadline_s - CLOCK_RESOLUTION_S)
+        threaded = ThreadedCall(call, placement)
         sync_branch = branch.synchronous(threaded.bridge)
         call.lent.append(sync_branch)
         try:

@@ -33,7 +33,7 @@ THREADS: Final = 16
 BACKLOG_LIMIT: Final = 10_000
 """How many hooks may wait for a thread. Further hooks are dropped, with an alarm."""
 
-_collector: Final["ContextVar[Collector | None]"] = ContextVar("outlast_commit_hooks", default=None)
+_collector: Final[ContextVar[Collector | None]] = ContextVar("outlast_commit_hooks", default=None)
 
 
 class Collector:
@@ -125,5 +125,5 @@ class CommitHooks:
 def _logged(hook: Hook) -> None:
     try:
         hook()
-    except (Exception, SystemExit):  # noqa: BLE001  # the work is committed, so there is nothing left to fail
+    except Exception, SystemExit:  # noqa: BLE001  # the work is committed, so there is nothing left to fail
         _log.exception("an on_commit hook failed; it is not retried")

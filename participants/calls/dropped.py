@@ -17,12 +17,10 @@ from functools import cache, lru_cache, partial, wraps
 from inspect import currentframe
 from itertools import pairwise
 from types import CodeType, CoroutineType, FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from .call_site import CallSite
 from .patching import Method, wrap_method
-
-_T = TypeVar("_T")
 
 UNSENT_CALL: Final = (
     "an operation's .call(), which only builds a request, so that operation did not run. To run it in this branch, "
@@ -72,7 +70,7 @@ def _intercept_warning() -> None:
     warn = vars(warnings)["_warn_unawaited_coroutine"]
     is_pythons_own = getattr(warn, "__module__", None) in ("warnings", "_py_warnings")
 
-    def notice(coroutine: "CoroutineType[Any, Any, Any]") -> None:
+    def notice(coroutine: CoroutineType[Any, Any, Any]) -> None:
         for handle in reversed(_handlers):
             if handle(coroutine):
                 return
@@ -163,7 +161,7 @@ def of_unknown_origin(coroutine: Coroutine[Any, Any, Any]) -> str:
 
 
 @cache
-def on_returned_coroutine(owner: ContextVar[_T], handle: Callable[[_T, Coroutine[Any, Any, Any]], None]) -> None:
+def on_returned_coroutine[T](owner: ContextVar[T], handle: Callable[[T, Coroutine[Any, Any, Any]], None]) -> None:
     """From now on, calls `handle` with each coroutine that a pool's job returns, as in `to_thread(debit, branch)`.
 
     The pool and the event loop keep such a result for a while, so it is dropped too late to prevent a commit.
@@ -171,7 +169,7 @@ def on_returned_coroutine(owner: ContextVar[_T], handle: Callable[[_T, Coroutine
     owner: its value at the time of `submit` is passed to `handle`. Jobs without an owner are ignored.
     """
 
-    def ended(value: _T, job: Future[Any]) -> None:
+    def ended(value: T, job: Future[Any]) -> None:
         if not job.cancelled() and job.exception() is None and type(job.result()) is CoroutineType:
             handle(value, job.result())
 

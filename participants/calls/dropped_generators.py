@@ -11,7 +11,7 @@ import asyncio
 import inspect
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 _POLL_S: Final = 0.001
 """How often a call checks on a cleanup. The event loop does not reveal the task that runs it."""
@@ -19,7 +19,7 @@ _POLL_S: Final = 0.001
 _STATEMENT_WAIT_S: Final = 1.0
 """How long a statement waits for a cleanup, which may itself be waiting for that statement."""
 
-Cause: TypeAlias = type[BaseException] | None
+type Cause = type[BaseException] | None
 """Why a caller has stopped iterating: its exception, None for `break` or `return`, or `GeneratorExit` if unknown."""
 
 

@@ -96,5 +96,5 @@ def _stored_attribute(owner: object, name: str) -> object:
         return found
     try:
         return found.__get__(owner)
-    except (AttributeError, TypeError):  # the slot is empty, or `owner` is the class that defines it
+    except AttributeError, TypeError:  # the slot is empty, or `owner` is the class that defines it
         return None

@@ -21,9 +21,9 @@ from .variable_loads import loads_in
 
 _log = logging.getLogger(__name__)
 
-_watches: Final[ContextVar[tuple["StatementWatch", ...]]] = ContextVar("outlast_statement_watches", default=())
+_watches: Final[ContextVar[tuple[StatementWatch, ...]]] = ContextVar("outlast_statement_watches", default=())
 
-_running: Final[set[ref["StatementWatch"]]] = set()
+_running: Final[set[ref[StatementWatch]]] = set()
 """All running watches, for threads that lack the context. Several threads change it, so iterate over a copy."""
 
 _MISSING: Final = object()

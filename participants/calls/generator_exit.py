@@ -19,7 +19,7 @@ from .running import OutsideWrites, RunningCall, current_call
 
 _CLOSING_CODE: Final = (closing.__exit__.__code__, aclosing.__aexit__.__code__)
 
-_DROPS_ITERATOR: Final = frozenset(opmap[name] for name in ("POP_TOP", "POP_ITER") if name in opmap)
+_DROPS_ITERATOR: Final = frozenset({opmap["POP_TOP"], opmap["POP_ITER"]})
 """The instructions with which `break` and `return` discard a loop's iterator. An exception runs neither of them."""
 
 _ENDED_CALL: Final = RunningCall("an operation", None, OutsideWrites.ALARMED)

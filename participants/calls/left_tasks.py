@@ -11,14 +11,14 @@ from enum import IntEnum
 from functools import lru_cache
 from inspect import getcoroutinelocals
 from types import CodeType, CoroutineType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from .new_tasks import coroutines_given_to
 from .references import holds, is_task_of, leads_to
 from .running import RunningCall
 from .variable_loads import is_assigned_next, loads_in
 
-_Coroutine: TypeAlias = "CoroutineType[Any, Any, Any]"
+type _Coroutine = CoroutineType[Any, Any, Any]
 
 IDENTIFIERS: Final = frozenset({"gid", "branch", "idempotency_key"})
 """The attributes of a branch that stay valid after its operation has ended."""
@@ -91,7 +91,7 @@ def _await_chain(task: asyncio.Task[Any]) -> Iterator[_Coroutine]:
     coroutine: Any = task.get_coro()
     while isinstance(coroutine, CoroutineType) and coroutine.cr_frame is not None:
         yield coroutine
-        # In Python 3.11, `wait_for` runs its argument in a separate task.
+        # `wait_for` may be waiting for a task, which is not part of the chain of coroutines.
         inner = getcoroutinelocals(coroutine).get("fut") if coroutine.cr_code.co_name == "wait_for" else None
         coroutine = inner.get_coro() if isinstance(inner, asyncio.Task) else coroutine.cr_await
 

@@ -103,7 +103,7 @@ def coroutines_of(task: asyncio.Task[Any]) -> list[object]:
     return [task.get_coro(), *coroutines_given_to(task.get_coro())]
 
 
-def coroutines_given_to(coroutine: object) -> list["CoroutineType[Any, Any, Any]"]:
+def coroutines_given_to(coroutine: object) -> list[CoroutineType[Any, Any, Any]]:
     """The unstarted coroutines among the arguments of `coroutine`, and among their arguments in turn.
 
     Variables of enclosing functions count too. That is how a task factory such as Sentry's wraps a coroutine.

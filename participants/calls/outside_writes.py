@@ -11,11 +11,10 @@ once the operation has returned: such a thread may be a worker that serves other
 """
 
 import asyncio
-import concurrent.futures
 import sys
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import InterpreterPoolExecutor, ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from functools import cache, wraps
 from typing import Any, Final
@@ -90,7 +89,7 @@ def _linking_threads(start: Method) -> Method:
     def start_linked(thread: threading.Thread) -> None:
         if (call := _watched_call()) is not None and not _submitting.get():
             _started_by[thread] = call
-        if getattr(sys.flags, "thread_inherit_context", False):
+        if sys.flags.thread_inherit_context:
             copy_context().run(start_outside_call, thread)
         else:
             start(thread)
@@ -99,12 +98,11 @@ def _linking_threads(start: Method) -> Method:
 
 
 def _linking_jobs(submit: Method) -> Method:
-    interpreter_pool = getattr(concurrent.futures, "InterpreterPoolExecutor", ())  # since Python 3.14
-
     @wraps(submit)
     def linked(pool: ThreadPoolExecutor, job: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         call = _watched_call()
-        if call is None or isinstance(pool, interpreter_pool):  # a closure cannot be sent to another interpreter
+        # A closure cannot be sent to another interpreter.
+        if call is None or isinstance(pool, InterpreterPoolExecutor):
             return submit(pool, job, *arguments, **options)
 
         def run() -> Any:

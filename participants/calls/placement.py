@@ -25,13 +25,11 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import cached_property
 from itertools import pairwise
 from types import CodeType, FunctionType, MethodType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from .sync_branch import SyncBranch
 from .thread_pool import ThreadPool
 from .wrappers import hints_of, layers_of
-
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 _MARK: Final = "_outlast_in_thread"
 
@@ -68,7 +66,7 @@ _NOT_THREAD_SAFE: Final = (
 )
 
 
-def in_thread(function: _F) -> _F:
+def in_thread[F: Callable[..., Any]](function: F) -> F:
     """Marks a plain function, typically a library's wrapper, that must run in a thread whatever it wraps or names."""
     setattr(function, _MARK, True)
     return function
@@ -106,7 +104,7 @@ class Placement:
     def _hints(self) -> dict[str, Any]:
         try:
             return hints_of(self._function)
-        except (NameError, TypeError):  # only the annotations of registered operations must be resolvable
+        except NameError, TypeError:  # only the annotations of registered operations must be resolvable
             return {}
 
 
@@ -191,10 +189,10 @@ def _named_values(code: CodeType, module: dict[str, Any], variables: dict[str, A
                 value = module.get(instruction.argval)
             case "LOAD_DEREF":
                 value = variables.get(instruction.argval)
-            case name if "LOAD_FAST" in name:  # since Python 3.13, one instruction can name two variables
+            case name if "LOAD_FAST" in name:  # one instruction can name two variables
                 last = instruction.argval[-1] if isinstance(instruction.argval, tuple) else instruction.argval
                 value = variables.get(last)
-            case "LOAD_ATTR" | "LOAD_METHOD" if value is not None:
+            case "LOAD_ATTR" if value is not None:
                 value = inspect.getattr_static(value, instruction.argval, None)
             case "EXTENDED_ARG":
                 continue

@@ -7,9 +7,7 @@ branch are ignored. A dropped coroutine that does not hold it, such as `producer
 
 import asyncio
 import gc
-import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextvars import Context
 from functools import partial
 from types import CellType, FunctionType, ModuleType
 from typing import Any, Final
@@ -103,13 +101,7 @@ def tasks_of(call: RunningCall) -> Iterator[asyncio.Task[Any]]:
 
 def is_task_of(call: RunningCall, task: asyncio.Task[Any]) -> bool:
     """Whether the function of `call` has created `task`, directly or through other tasks."""
-    return any(context.get(current_call) is call for context in _contexts(task))
-
-
-def _contexts(task: asyncio.Task[Any]) -> list[Context]:
-    if sys.version_info >= (3, 12):
-        return [task.get_context()]
-    return [each for each in gc.get_referents(task) if type(each) is Context]
+    return task.get_context().get(current_call) is call
 
 
 def holds(coroutine: object, wanted: Sequence[object]) -> bool:

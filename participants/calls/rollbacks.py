@@ -11,7 +11,7 @@ work is kept for compatibility (see `RollbackGuard.roll_back`).
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from .dropped_generators import Drop, current_drop
 from .generator_exit import Cleanup, is_left_on_purpose, running_cleanup
@@ -21,8 +21,6 @@ from .task_tree import AnyTask
 from .write_history import Block, Writes
 from .write_recognition import Effect
 from .write_recording import run_write, running_blocks, task_of
-
-_T = TypeVar("_T")
 
 _LOST_BY_GENERATOR: Final = (
     "closed a generator before its end, which rolled back the work in the generator's {name}() block: decorate the"
@@ -92,9 +90,9 @@ class RollbackGuard:
         if (call := call_of(self._branch)) is not None and call.generators.closing:
             await call.generators.wait_to_use_branch()
 
-    async def run_write(
-        self, effect: Effect, statement: Awaitable[_T], effect_given: Callable[[_T], Effect | None]
-    ) -> _T:
+    async def run_write[T](
+        self, effect: Effect, statement: Awaitable[T], effect_given: Callable[[T], Effect | None]
+    ) -> T:
         """Awaits and records a statement of the block's session, which any task may use."""
         self.enter()
         call = call_of(self._branch)

@@ -19,7 +19,7 @@ NOT_RETURNED: Final = (
     "`return Started()`, and create that object only if the step must wait"
 )
 
-_created: Final[ContextVar["list[Started] | None"]] = ContextVar("outlast_started", default=None)
+_created: Final[ContextVar[list[Started] | None]] = ContextVar("outlast_started", default=None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 
 from ..events.event import Delay, Key, Publishes
 from ..manager import BranchId
@@ -11,12 +11,8 @@ from .bridge import Bridge
 from .intended_writes import outside_blocks, outside_branch
 from .tracking import TrackedSyncBlock
 
-_B = TypeVar("_B", bound=Publishes)
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
-
-class SyncBranch(Generic[_B]):
+class SyncBranch[B: Publishes]:
     """Wraps an async branch in methods that block. Any thread may use it until the function returns or times out.
 
     A function may also hand the branch to a coroutine and return that. The coroutine then runs on the event loop, where
@@ -25,7 +21,7 @@ class SyncBranch(Generic[_B]):
     gid, branch: the transaction's id and the branch's name.
     """
 
-    def __init__(self, async_branch: _B, key: BranchId, bridge: Bridge) -> None:
+    def __init__(self, async_branch: B, key: BranchId, bridge: Bridge) -> None:
         self.async_branch, self._bridge = async_branch, bridge
         self.gid, self.branch = key
         self.before_sql: Callable[[], None] = lambda: None
@@ -48,34 +44,34 @@ class SyncBranch(Generic[_B]):
 
         self._bridge.run(on_loop, sends_sql=False)
 
-    def run(
-        self, function: Callable[Concatenate[_B, _P], Awaitable[_T]], /, *arguments: _P.args, **options: _P.kwargs
-    ) -> _T:
+    def run[**P, T](
+        self, function: Callable[Concatenate[B, P], Awaitable[T]], /, *arguments: P.args, **options: P.kwargs
+    ) -> T:
         """Awaits `function(async_branch, ...)` on the event loop, and returns its result. For reusing async helpers."""
         if not self._bridge.on_loop:
             self.before_sql()
         return self.run_directly(function, *arguments, **options)
 
-    def run_directly(
-        self, function: Callable[Concatenate[_B, _P], Awaitable[_T]], /, *arguments: _P.args, **options: _P.kwargs
-    ) -> _T:
+    def run_directly[**P, T](
+        self, function: Callable[Concatenate[B, P], Awaitable[T]], /, *arguments: P.args, **options: P.kwargs
+    ) -> T:
         """For adapters: like `run`, but does not call `before_sql`."""
         work = partial(function, self.async_branch, *arguments, **options)
 
-        async def intended() -> _T:
+        async def intended() -> T:
             with outside_branch():  # the task that runs the helper does not have this thread's context
                 return await work()
 
         return self._bridge.run(intended if outside_blocks.get() else work)
 
-    def _statement(self, method: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:
+    def _statement[T](self, method: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         if self._bridge.on_loop:
-            return cast("_T", method(*arguments))
+            return cast("T", method(*arguments))
         self.before_sql()
         return self._bridge.run(partial(method, *arguments))
 
-    def _block(self, name: str, create: Callable[[], AbstractContextManager[_T]]) -> AbstractContextManager[_T]:
+    def _block[T](self, name: str, create: Callable[[], AbstractContextManager[T]]) -> AbstractContextManager[T]:
         if self._bridge.on_loop:
-            return cast("AbstractContextManager[_T]", getattr(self.async_branch, name)())
+            return cast("AbstractContextManager[T]", getattr(self.async_branch, name)())
         self.before_sql()
         return TrackedSyncBlock(self._bridge.call, f"branch.{name}", create())

@@ -36,13 +36,13 @@ def name_of(task: AnyTask) -> str:
 @dataclass(slots=True, eq=False)
 class _Node:
     task: ref[AnyTask]
-    creator: "_Node | None" = None
-    running_children: "set[_Node]" = field(default_factory=set)
+    creator: _Node | None = None
+    running_children: set[_Node] = field(default_factory=set)
     uses_branch: bool = False
     """The task, or one that it has created, works in the branch."""
     has_written: bool = False
 
-    def lineage(self) -> Iterator["_Node"]:
+    def lineage(self) -> Iterator[_Node]:
         node: _Node | None = self
         while node is not None:
             yield node

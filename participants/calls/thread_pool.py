@@ -10,17 +10,15 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
-
-_T = TypeVar("_T")
 
 IDLE_WITHIN_S: Final = 60.0
 """By default, a thread exits after it has had no job for this long."""
 
 _Job = tuple[Future[Any], Callable[[], Any]]
 
-_pools: Final[WeakSet["ThreadPool"]] = WeakSet()
+_pools: Final[WeakSet[ThreadPool]] = WeakSet()
 
 
 class ThreadPool(Executor):
@@ -47,9 +45,9 @@ class ThreadPool(Executor):
         """The number of threads that are still running an abandoned job, or that `restart` has left behind."""
         return len(self._stuck) + len(self._left_behind)
 
-    def submit(self, function: Callable[..., _T], /, *arguments: Any, **options: Any) -> Future[_T]:
+    def submit[T](self, function: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
         """Queues a job. Raises `RuntimeError` after `shutdown`, or if the system cannot start a thread."""
-        job: Future[_T] = Future()
+        job: Future[T] = Future()
         with self._changed:
             if self._closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")

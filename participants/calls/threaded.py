@@ -38,11 +38,11 @@ NEEDS_THE_LOOP: Final = object()
 
 
 class ThreadedCall:
-    """One call of a plain function. Create it on the event loop. deadline_s: see `Bridge`."""
+    """One call of a plain function. Create it on the event loop."""
 
-    def __init__(self, call: RunningCall, placement: Placement, deadline_s: float = 0.0) -> None:
+    def __init__(self, call: RunningCall, placement: Placement) -> None:
         self._call, self._placement = call, placement
-        self.bridge = Bridge(call, deadline_s)
+        self.bridge = Bridge(call)
         self.job: Future[Any] | None = None
         self._thread: int | None = None
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial, wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from .call_site import CallSite
 from .outcomes import Refuse
@@ -18,14 +18,10 @@ from .running import RunningCall, call_of, current_call, used_too_late
 from .write_recognition import may_write
 from .write_recording import run_noted
 
-_T = TypeVar("_T")
-_Statement = TypeVar("_Statement", bound=Callable[..., Coroutine[Any, Any, Any]])
-_Block = TypeVar("_Block", bound=Callable[..., AbstractAsyncContextManager[Any]])
-
 _QUERY_METHODS: Final = frozenset({"branch.fetch", "branch.fetchrow", "branch.fetchval", "branch.one"})
 
 
-def statement(method: _Statement) -> _Statement:
+def statement[Statement: Callable[..., Coroutine[Any, Any, Any]]](method: Statement) -> Statement:
     """Marks a method that runs SQL: its coroutine must be awaited, and only one may run at a time."""
     name = f"branch.{method.__name__}"
 
@@ -87,18 +83,18 @@ def statement(method: _Statement) -> _Statement:
             if branch is None:
                 return method
             bound = Bound(method, branch)
-            # Since Python 3.13, a partial of a partial without attributes calls the innermost function directly.
+            # A partial of a partial without attributes calls the innermost function directly.
             vars(bound)["__name__"] = method.__name__
             return bound
 
-    return cast("_Statement", Descriptor())
+    return cast("Statement", Descriptor())
 
 
 def _is_query(method_name: str, arguments: tuple[Any, ...]) -> bool:
     return method_name in _QUERY_METHODS and bool(arguments) and not may_write(arguments[0])
 
 
-def block(method: _Block) -> _Block:
+def block[Block: Callable[..., AbstractAsyncContextManager[Any]]](method: Block) -> Block:
     """Marks a method that returns an async context manager: it must be entered and left."""
 
     @wraps(method)
@@ -109,7 +105,7 @@ def block(method: _Block) -> _Block:
             return manager
         return _TrackedBlock(call, f"branch.{method.__name__}", manager)
 
-    return cast("_Block", create)
+    return cast("Block", create)
 
 
 def lend(branch: object, connection: object, *, is_pooled: bool = False) -> None:
@@ -133,16 +129,16 @@ def with_of(call: RunningCall) -> str:
     return "with" if call.in_thread else "async with"
 
 
-def tracked(branch: object, name: str, manager: AbstractContextManager[_T]) -> AbstractContextManager[_T]:
+def tracked[T](branch: object, name: str, manager: AbstractContextManager[T]) -> AbstractContextManager[T]:
     """Like `block`, for a context manager that the method `name` of a synchronous branch has made."""
     call = call_of(branch)
     return manager if call is None else TrackedSyncBlock(call, name, manager)
 
 
-class TrackedSyncBlock(Generic[_T]):
+class TrackedSyncBlock[T]:
     """A block of a synchronous branch, which the method `name` has made: it must be entered and left."""
 
-    def __init__(self, call: RunningCall, name: str, manager: AbstractContextManager[_T]) -> None:
+    def __init__(self, call: RunningCall, name: str, manager: AbstractContextManager[T]) -> None:
         self._call, self._name, self._manager = call, name, manager
         self.is_entered = False
         call.blocks[self] = name
@@ -155,7 +151,7 @@ class TrackedSyncBlock(Generic[_T]):
                 raise AttributeError(name)
             raise not_entered(self._call, self._name)
 
-    def __enter__(self) -> _T:
+    def __enter__(self) -> T:
         try:
             lent = self._manager.__enter__()
         except BaseException:

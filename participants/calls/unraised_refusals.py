@@ -19,7 +19,7 @@ class UnraisedRefusals:
     """A context manager that calls `report` whenever code in its block has forgotten a `raise`."""
 
     __slots__ = ("_report", "_suspect", "_token")
-    _token: "Token[UnraisedRefusals | None]"
+    _token: Token[UnraisedRefusals | None]
 
     def __init__(self, report: Callable[[], object]) -> None:
         self._report: Callable[[], object] | None = report

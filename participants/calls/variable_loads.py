@@ -8,14 +8,7 @@ from itertools import pairwise, takewhile
 from types import CodeType
 from typing import Final, NamedTuple
 
-_NEVER_FALL_THROUGH: Final = (
-    "JUMP_FORWARD",
-    "JUMP_BACKWARD",
-    "RETURN_VALUE",
-    "RETURN_CONST",
-    "RAISE_VARARGS",
-    "RERAISE",
-)
+_NEVER_FALL_THROUGH: Final = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_VALUE", "RAISE_VARARGS", "RERAISE")
 
 _CACHED_ANSWERS: Final = 1024
 
@@ -41,9 +34,9 @@ def loads_in(code: CodeType) -> Iterator[Load]:
     for index, instruction in enumerate(instructions):
         if not any(kind in instruction.opname for kind in ("LOAD_FAST", "LOAD_DEREF", "LOAD_CLOSURE")):
             continue
-        # Since Python 3.13, one instruction can name two variables. The following instructions apply to the second.
+        # One instruction can name two variables. The following instructions apply to the second.
         *first, last = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
-        reads = takewhile(lambda each: each.opname in ("LOAD_ATTR", "LOAD_METHOD"), instructions[index + 1 :])
+        reads = takewhile(lambda each: each.opname == "LOAD_ATTR", instructions[index + 1 :])
         for name in first:
             yield Load(name, (), name in cells)
         yield Load(last, tuple(each.argval for each in reads), last in cells and instruction.opname != "LOAD_DEREF")

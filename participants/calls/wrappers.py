@@ -40,7 +40,7 @@ def is_async_object(function: object) -> bool:
     return bool(functions) and all(map(inspect.iscoroutinefunction, functions))
 
 
-def _partial_in(function: Callable[..., Any]) -> "partial[Any] | None":
+def _partial_in(function: Callable[..., Any]) -> partial[Any] | None:
     """The partial that gives `function` its signature. One that `update_wrapper` has disguised does not."""
     inner = inspect.unwrap(function)
     return inner if isinstance(inner, partial) else None

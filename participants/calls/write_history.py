@@ -7,7 +7,7 @@ import math
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 from weakref import WeakSet
 
 from .task_tree import AnyTask
@@ -27,7 +27,7 @@ class Block:
             entered_blocks.set((*(each for each in blocks if not each.is_left), self))
 
 
-Blocks: TypeAlias = tuple[Block, ...]
+type Blocks = tuple[Block, ...]
 
 entered_blocks: Final[ContextVar[Blocks]] = ContextVar("outlast_entered_blocks", default=())
 """The blocks around the running code. A task inherits those in which it was created."""

@@ -3,15 +3,13 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from .generator_exit import Cleanup, running_cleanup
 from .running import RunningCall, call_of, current_call
 from .task_tree import AnyTask
 from .write_history import Blocks, Writes, entered_blocks
 from .write_recognition import Effect, effect_of, effect_with_result
-
-_T = TypeVar("_T")
 
 
 async def run_noted(
@@ -26,9 +24,9 @@ async def run_noted(
     return await run_write(call, effect, method(call.branch, *arguments, **options), partial(effect_with_result, sql))
 
 
-async def run_write(
-    call: RunningCall, effect: Effect, statement: Awaitable[_T], effect_given: Callable[[_T], Effect | None]
-) -> _T:
+async def run_write[T](
+    call: RunningCall, effect: Effect, statement: Awaitable[T], effect_given: Callable[[T], Effect | None]
+) -> T:
     """Awaits and records a statement. effect_given: returns the actual effect, if the result shows a smaller one."""
     history = call.history
     history.settle()

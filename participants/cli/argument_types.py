@@ -3,15 +3,12 @@
 import argparse
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from outlast.coordinator.reading.addresses import host_of, port_of
 from outlast.coordinator.reading.files import path_of
 
-_T = TypeVar("_T")
 
-
-def _understood(read: Callable[[str], _T], text: str) -> _T:
+def _understood[T](read: Callable[[str], T], text: str) -> T:
     try:
         return read(text)
     except ValueError as error:

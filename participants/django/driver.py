@@ -48,7 +48,7 @@ class Driver(ABC):
     def finish(self, *, has_hooks: bool) -> None:  # noqa: B027
         """Called when the function has returned. A branch with commit hooks must not vote read-only."""
 
-    def cursor(self, *_arguments: Any, **_options: Any) -> "Cursor":
+    def cursor(self, *_arguments: Any, **_options: Any) -> Cursor:
         """Returns a new cursor."""
         return Cursor(self)
 

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from asgiref.sync import SyncToAsync
 
@@ -22,8 +22,6 @@ from ..calls.started import Started
 from ..calls.task_tree import AnyTask, has_unretrieved_error
 from ..calls.thread_pool import ThreadPool
 from ..calls.write_recognition import may_write
-
-_T = TypeVar("_T")
 
 _in_service: Final = ContextVar("outlast_in_service", default=False)
 
@@ -38,7 +36,7 @@ class QueryThread(ThreadPool):
         self._served: AnyTask | None = None
         """The task whose job is running."""
 
-    def submit(self, function: Callable[..., _T], /, *arguments: Any, **options: Any) -> Future[_T]:
+    def submit[T](self, function: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
         """Queues a job, and notes the task that it comes from."""
         task = None
         with suppress(RuntimeError):  # there is no running loop when an abandoned call is garbage-collected
@@ -74,7 +72,7 @@ class QueryThread(ThreadPool):
         require_not_cancelled(call, joined & to_finish)
         return value
 
-    def _serve(self, task: AnyTask | None, job: Callable[[], _T]) -> _T:
+    def _serve[T](self, task: AnyTask | None, job: Callable[[], T]) -> T:
         self._served = task
         try:
             return job()

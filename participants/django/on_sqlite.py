@@ -89,7 +89,7 @@ class SqliteDriver(Driver):
                 self._failure = self._failure or error.__cause__  # such as a full disk, or the time limit
             raise
         types = [(declared or "").partition("(")[0].partition(" ")[0].upper() for declared in cursor.declared_types]
-        rows = [tuple(map(_converted, row, types)) for row in cursor]
+        rows = [tuple(map(_converted, row, types, strict=True)) for row in cursor]
         return Result(rows, cursor.description, cursor.rowcount, cursor.lastrowid)
 
     def _savepoint(self, command: str, name: str) -> None:

@@ -49,14 +49,14 @@ class _LockingCompiler(SQLCompiler):  # type: ignore[misc]  # Django has no type
     def _key_columns(self) -> list[Any]:
         chosen, columns = self.get_select_for_update_of_arguments(), []
         for source, (alias, joined) in enumerate(self.query.alias_map.items()):
-            qualifier, table = self.quote_name_unless_alias(alias), joined.table_name.strip('"')
+            qualifier, table = self.quote_name(alias), joined.table_name.strip('"')
             if not self.query.alias_refcount[alias] or (chosen and qualifier not in chosen):
                 continue
             names = self.connection.outlast_branch.key_columns(table)
             if not names:
                 warn_of_unlocked_rows(table)
             for name in names:
-                sql = f"{qualifier}.{self.connection.ops.quote_name(name)}"
+                sql = f"{qualifier}.{self.quote_name(name)}"
                 columns.append((None, (sql, ()), key_label(source, table, name)))
         return columns
 

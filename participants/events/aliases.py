@@ -8,11 +8,11 @@ import warnings
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeAlias
+from typing import Any
 
 from outlast.coordinator.reading.annotations import is_pydantic_field
 
-AliasPath: TypeAlias = Sequence[str | int]
+type AliasPath = Sequence[str | int]
 """The keys and indexes that lead to a value in an event's data."""
 
 

@@ -5,7 +5,7 @@ from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum
 from numbers import Integral, Real
-from typing import Any, Final, NamedTuple, NewType, TypeAlias
+from typing import Any, Final, NamedTuple, NewType
 from uuid import UUID
 
 from outlast.coordinator.reading.json_text import json_of, nested_too_deeply
@@ -28,10 +28,10 @@ DEEPEST: Final = 31
 LATEST_S: Final = 366 * 86_400.0
 """The longest delay of an event."""
 
-Key: TypeAlias = str | int | UUID | Decimal | date | Enum
+Key = str | int | UUID | Decimal | date | Enum
 """The types that `publish` accepts as a key. Each has one obvious spelling as text."""
 
-Delay: TypeAlias = float | Decimal | timedelta
+type Delay = float | Decimal | timedelta
 """The types that `publish` accepts as a delay."""
 
 EventKey = NewType("EventKey", str)

@@ -68,6 +68,6 @@ async def _addresses(url: str) -> set[tuple[object, ...]]:
     try:
         async with asyncio.timeout(_RESOLVE_WITHIN_S):
             found = await asyncio.get_running_loop().getaddrinfo(parts.hostname, port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # includes the timeout
+    except OSError, UnicodeError:  # includes the timeout
         return set()
     return {(*address[:2], parts.path) for *_, address in found}

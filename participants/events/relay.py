@@ -28,7 +28,7 @@ from functools import partial
 from http import HTTPStatus
 from itertools import chain
 from math import inf
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from outlast.coordinator.client import Client, ClientError, KeyReused, TransactionResult
 from outlast.coordinator.protocol.messages import Answer, Do, Done, Request
@@ -50,7 +50,6 @@ from .wrong_database import WrongDatabase
 
 _log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
 UNDER_WAY_LIMIT: Final = 128
 """The maximum number of events in flight to one subscriber. Other keys are blocked only if this many are failing."""
@@ -236,7 +235,7 @@ class Relay:
         self._happened_s = asyncio.get_running_loop().time()
         self._wake.set()
 
-    def _spawn(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+    def _spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -33,7 +33,7 @@ class MariaDb:
         self._source = source
         self._isolation = isolation
 
-    async def outlast_begin(self, gid: str, branch: str) -> "MariaDbWork":
+    async def outlast_begin(self, gid: str, branch: str) -> MariaDbWork:
         """Opens the branch's transaction. Raises ValueError for a name or a connection that cannot be used."""
         pool = self._source if isinstance(self._source, asyncmy.Pool) else None
         if pool is None and self._source.get_transaction_status():

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Protocol, overload
 
 from ..calls.running import used_too_late
 from ..calls.sql_text import require_sql_text
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from ..calls.bridge import Bridge
     from ..sqlalchemy.operations import AsyncmyConnection
 
-_Session = TypeVar("_Session", bound="AsyncSession")
 
 Parameters = Sequence[Any] | Mapping[str, Any]
 
@@ -165,9 +164,9 @@ class MariaDbBranch(Publishes):
         return changed, rows
 
     @overload
-    def session(self) -> "AbstractAsyncContextManager[AsyncSession]": ...
+    def session(self) -> AbstractAsyncContextManager[AsyncSession]: ...
     @overload
-    def session(self, factory: Callable[..., _Session]) -> AbstractAsyncContextManager[_Session]: ...
+    def session[S: AsyncSession](self, factory: Callable[..., S]) -> AbstractAsyncContextManager[S]: ...
     @block
     def session(self, factory: Any = None) -> AbstractAsyncContextManager[Any]:
         """Opens a SQLAlchemy session in this transaction.
@@ -180,13 +179,13 @@ class MariaDbBranch(Publishes):
 
         return session_on(self.session_connection(), factory)
 
-    def session_connection(self) -> "AsyncmyConnection":
+    def session_connection(self) -> AsyncmyConnection:
         """Returns what one SQLAlchemy session uses in place of the driver's connection."""
         from ..sqlalchemy.operations import AsyncmyConnection
 
         return AsyncmyConnection(self, self._runs)
 
-    def synchronous(self, bridge: "Bridge") -> SyncMariaDbBranch:
+    def synchronous(self, bridge: Bridge) -> SyncMariaDbBranch:
         """Returns the branch for a plain function."""
         return SyncMariaDbBranch(self, BranchId(self.gid, self.branch), bridge)
 

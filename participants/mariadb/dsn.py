@@ -46,7 +46,7 @@ class Address:
     scheme: str = field(default="mariadb", repr=False, compare=False)
 
     @classmethod
-    def parse(cls, url: str) -> "Address":
+    def parse(cls, url: str) -> Address:
         """Parses `mariadb://user:password@host:3306/database`, optionally with ?socket=PATH or ?ssl-ca=FILE.
 
         Percent signs and delimiters within a part must be percent-encoded (%25, %40 and so on). Raises `Misconfigured`.

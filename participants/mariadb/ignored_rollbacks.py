@@ -7,7 +7,7 @@ trace, because it also counts failed statements. ROLLBACK TO SAVEPOINT and XA RO
 
 import re
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 IGNORED_ROLLBACK: Final = (
     "the branch tried to run ROLLBACK, possibly in a stored procedure, and ignored the server's error. Use SIGNAL to "
@@ -21,8 +21,6 @@ _SAVEPOINT: Final = re.compile(
 )
 _KEYWORD: Final = re.compile(r"\b(?:CALL|EXECUTE|ROLLBACK|SAVEPOINT)\b", re.IGNORECASE)
 _SEARCHED_CHARACTERS: Final = 4000
-
-_T = TypeVar("_T")
 
 
 def may_affect_rollbacks(sql: str) -> bool:
@@ -57,7 +55,7 @@ class RollbackCounter:
             await self.start()
         self._may_have_changed = True
 
-    async def run(self, sql: str, send: Callable[[], Awaitable[_T]]) -> _T:
+    async def run[T](self, sql: str, send: Callable[[], Awaitable[T]]) -> T:
         """Runs the statement `sql` by calling `send`, and keeps track of savepoints."""
         found = _SAVEPOINT.match(sql)
         if found is None:

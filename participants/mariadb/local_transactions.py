@@ -17,7 +17,6 @@ import math
 from collections.abc import Sequence
 from functools import partial
 from time import monotonic
-from typing import TypeVar
 
 import asyncmy.errors
 
@@ -39,8 +38,6 @@ from .work import why_not_prepared
 
 _log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
-
 
 class MariaDbTransactions(Transactions):
     """Runs operations through `runner`, within the time limits of `settings`."""
@@ -49,11 +46,11 @@ class MariaDbTransactions(Transactions):
         super().__init__(connections, dialect)
         self._runner, self._settings = runner, settings
 
-    async def _run(self, key: BranchId, expires_s: float, take: str, work: Work[_T], rank: Rank) -> _T:
+    async def _run[T](self, key: BranchId, expires_s: float, take: str, work: Work[T], rank: Rank) -> T:
         transaction = _Plain(self._settings, take)
         return await self._runner.run(key, expires_s, transaction, partial(self._work, key, work), rank=rank)
 
-    async def _work(self, key: BranchId, work: Work[_T], session: Session, within_s: float) -> _T:
+    async def _work[T](self, key: BranchId, work: Work[T], session: Session, within_s: float) -> T:
         result, changes = await self._operate(key, work, session, within_s)
         try:
             await self._commit(key, changes, session)
@@ -71,9 +68,9 @@ class MariaDbTransactions(Transactions):
 
         await self._runner.run(key, expires_s, _Plain(self._settings, ""), store)
 
-    async def _operate(
-        self, key: BranchId, work: Work[_T], session: Session, within_s: float
-    ) -> tuple[_T, Sequence[str]]:
+    async def _operate[T](
+        self, key: BranchId, work: Work[T], session: Session, within_s: float
+    ) -> tuple[T, Sequence[str]]:
         """Like `Runner.operate`, but also detects a failed operation that had already ended the transaction."""
         branch = MariaDbBranch(*key, session)
         try:

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import asyncmy.errors
 
@@ -52,8 +52,6 @@ from .settings import MariaDbSettings
 
 _log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
-
 
 class Transaction(Protocol):
     """How to begin and roll back one kind of transaction. Both methods raise the driver's errors."""
@@ -84,15 +82,15 @@ class Runner:
         self._settings, self._connections, self._watch, self._dialect = settings, connections, watch, dialect
         self._kept, self._fitness, self._restarts = kept, fitness, restarts
 
-    async def run(
+    async def run[T](
         self,
         key: BranchId,
         expires_s: float,
         transaction: Transaction,
-        work: Callable[[Session, float], Awaitable[_T]],
+        work: Callable[[Session, float], Awaitable[T]],
         *,
         rank: Rank = Rank.LOOK,
-    ) -> _T:
+    ) -> T:
         """Calls `work` with a connection and the operation's time limit in seconds, and returns its result.
 
         If the connection holds a prepared branch afterwards, it is kept. If `work` raises, the transaction is rolled
@@ -130,16 +128,16 @@ class Runner:
             self._connections.workers.leave()
             raise unreachable(f"{session.flavor.name} closes new connections immediately: {error}") from error
 
-    async def _run_on(
+    async def _run_on[T](
         self,
         session: Session,
         *,
         key: BranchId,
         within_s: float,
         transaction: Transaction,
-        work: Callable[[Session, float], Awaitable[_T]],
+        work: Callable[[Session, float], Awaitable[T]],
         rank: Rank,
-    ) -> _T:
+    ) -> T:
         """Runs the work on `session`, and then releases or keeps the connection, unless `_Stale` is raised."""
         at_work = self._watch.begin(session.id, key)
         stale = False
@@ -207,7 +205,7 @@ class Runner:
             _log.info("closed a connection because a refused branch could not be rolled back: %s", said(error))
             session.close()
 
-    async def operate(self, session: Session, branch: MariaDbBranch, operation: Callable[[], Awaitable[_T]]) -> _T:
+    async def operate[T](self, session: Session, branch: MariaDbBranch, operation: Callable[[], Awaitable[T]]) -> T:
         """Runs an operation and returns its result. Any failure of the operation is raised as `Refuse`."""
         key = BranchId(branch.gid, branch.branch)
         forget(key)

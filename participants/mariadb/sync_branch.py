@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from ..calls.sync_branch import SyncBranch
 
@@ -10,8 +10,6 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from .branch import MariaDbBranch, Parameters  # noqa: F401  # the base class names it
-
-_Session = TypeVar("_Session", bound="Session")
 
 
 class SyncMariaDbBranch(SyncBranch["MariaDbBranch"]):
@@ -27,22 +25,22 @@ class SyncMariaDbBranch(SyncBranch["MariaDbBranch"]):
         """The AUTO_INCREMENT value of the latest INSERT or REPLACE, or 0 if it had none, as in the drivers."""
         return self.async_branch.lastrowid
 
-    def execute(self, sql: str, parameters: "Parameters" = ()) -> int:
+    def execute(self, sql: str, parameters: Parameters = ()) -> int:
         """Runs one statement and returns the number of rows that it changed. Raises the driver's errors."""
         return self._statement(self.async_branch.execute, sql, parameters)
 
-    def fetch(self, sql: str, parameters: "Parameters" = ()) -> list[tuple[Any, ...]]:
+    def fetch(self, sql: str, parameters: Parameters = ()) -> list[tuple[Any, ...]]:
         """Runs a query and returns all its rows."""
         return self._statement(self.async_branch.fetch, sql, parameters)
 
-    def one(self, sql: str, parameters: "Parameters" = ()) -> tuple[Any, ...] | None:
+    def one(self, sql: str, parameters: Parameters = ()) -> tuple[Any, ...] | None:
         """Runs a query and returns its first row, or None if there are no rows."""
         return self._statement(self.async_branch.one, sql, parameters)
 
     @overload
-    def session(self) -> "AbstractContextManager[Session]": ...
+    def session(self) -> AbstractContextManager[Session]: ...
     @overload
-    def session(self, factory: Callable[..., _Session]) -> AbstractContextManager[_Session]: ...
+    def session[S: Session](self, factory: Callable[..., S]) -> AbstractContextManager[S]: ...
     def session(self, factory: Any = None) -> AbstractContextManager[Any]:
         """Opens a SQLAlchemy session in this transaction. The block ends with a flush.
 

@@ -93,18 +93,18 @@ class Postgres:
         """
         self._adopts = True
 
-    async def outlast_begin(self, gid: str, branch: str) -> "PostgresWork":
+    async def outlast_begin(self, gid: str, branch: str) -> PostgresWork:
         """Opens the branch's transaction. Raises ValueError for a name or a connection that cannot be used."""
         return await self._begin(gid, branch, None)
 
-    async def begin_within(self, gid: str, branch: str, left_s: Callable[[], float], *also: str) -> "PostgresWork":
+    async def begin_within(self, gid: str, branch: str, left_s: Callable[[], float], *also: str) -> PostgresWork:
         """Does `outlast_begin` and `end_within`, and runs the statements in `also`, all in one round trip.
 
         left_s: returns the time limit. It is called once there is a connection, which can take a while.
         """
         return await self._begin(gid, branch, left_s, *also)
 
-    async def _begin(self, gid: str, branch: str, left_s: Callable[[], float] | None, *also: str) -> "PostgresWork":
+    async def _begin(self, gid: str, branch: str, left_s: Callable[[], float] | None, *also: str) -> PostgresWork:
         marker = marker_statement(gid, branch, schema=self._schema)
         pool = self._source if isinstance(self._source, asyncpg.Pool) else None
         if pool is None and self._source.is_closed():
@@ -262,7 +262,7 @@ class PostgresWork(Enlisted):
             explain_failed_prepare(error)
             self._was_ended_by_prepare = self.is_connected and not self.connection.is_in_transaction()
             raise
-        except (asyncio.CancelledError, TimeoutError):
+        except asyncio.CancelledError, TimeoutError:
             await _terminate_after_cancel(self.connection)
             raise
         except BaseException:

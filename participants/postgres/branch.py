@@ -3,7 +3,7 @@
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, overload
 
 from ..calls.caught_errors import WatchedStatement
 from ..calls.rollbacks import RollbackGuard
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from ..calls.bridge import Bridge
     from ..sqlalchemy.operations import AsyncpgConnection
 
-_Session = TypeVar("_Session", bound="AsyncSession")
 
 _CHANGES: Final = re.compile(r"\s*(?:insert|update|delete|merge)\b", re.IGNORECASE)
 _COMES_FIRST: Final = re.compile(
@@ -176,9 +175,9 @@ class PostgresBranch(Publishes):
         return watched(prepared, self._savepoints)
 
     @overload
-    def session(self) -> "AbstractAsyncContextManager[AsyncSession]": ...
+    def session(self) -> AbstractAsyncContextManager[AsyncSession]: ...
     @overload
-    def session(self, factory: Callable[..., _Session]) -> AbstractAsyncContextManager[_Session]: ...
+    def session[S: AsyncSession](self, factory: Callable[..., S]) -> AbstractAsyncContextManager[S]: ...
     @block
     def session(self, factory: Any = None) -> AbstractAsyncContextManager[Any]:
         """Opens a SQLAlchemy session in this transaction. The block ends with a flush, or a rollback if it raises.
@@ -189,13 +188,13 @@ class PostgresBranch(Publishes):
 
         return session_on(self.session_connection(), factory)
 
-    def session_connection(self) -> "AsyncpgConnection":
+    def session_connection(self) -> AsyncpgConnection:
         """Returns what one SQLAlchemy session uses in place of the driver's connection."""
         from ..sqlalchemy.operations import AsyncpgConnection
 
         return AsyncpgConnection(self, self._connection, self._savepoints, self._isolation_level)
 
-    def synchronous(self, bridge: "Bridge") -> SyncPostgresBranch:
+    def synchronous(self, bridge: Bridge) -> SyncPostgresBranch:
         """Returns the branch for a plain function."""
         return SyncPostgresBranch(self, BranchId(self.gid, self.branch), bridge)
 

@@ -84,7 +84,7 @@ class Dialer:
         async def ask(host: Host) -> None:
             try:
                 connection, primaries[host] = await self._open(host, {}, "read-write")
-            except (Unavailable, Misconfigured):
+            except Unavailable, Misconfigured:
                 return
             except _OnlyReads:
                 silent.remove(host)

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import asyncpg
@@ -19,8 +19,6 @@ from .connections import Connections
 from .errors import unavailable
 from .pool import LOST
 from .runner import END_OF_OPERATION, Runner, named
-
-_T = TypeVar("_T")
 
 _TIDY_SESSION: Final = "CLOSE ALL; UNLISTEN *; DISCARD TEMP; RESET ALL"
 """Clears an operation's session state before a commit. A prepared transaction could not have contained such state."""
@@ -54,10 +52,10 @@ class PostgresTransactions(Transactions):
             raise unavailable("a connection could not be set up for steps", error) from error
         self._prepared[connection] = known + len(lacking)
 
-    async def _run(self, key: BranchId, expires_s: float, take: str, work: Work[_T], rank: Rank) -> _T:
+    async def _run[T](self, key: BranchId, expires_s: float, take: str, work: Work[T], rank: Rank) -> T:
         return await self._runner.run(key, expires_s, partial(self._commit, key, take, work), rank=rank)
 
-    async def _commit(self, key: BranchId, take: str, work: Work[_T], connection: Any, within_s: float) -> _T:
+    async def _commit[T](self, key: BranchId, take: str, work: Work[T], connection: Any, within_s: float) -> T:
         await self._prepare(connection)
         result, changes = await self._operate(key, take, work, connection, within_s)
         last = "; ".join((END_OF_OPERATION, *changes, _TIDY_SESSION, named(key), "COMMIT"))
@@ -72,9 +70,9 @@ class PostgresTransactions(Transactions):
 
         await self._runner.run(key, expires_s, store)
 
-    async def _operate(
-        self, key: BranchId, take: str, work: Work[_T], connection: Any, within_s: float
-    ) -> tuple[_T, Sequence[str]]:
+    async def _operate[T](
+        self, key: BranchId, take: str, work: Work[T], connection: Any, within_s: float
+    ) -> tuple[T, Sequence[str]]:
         """Locks a row with the statement `take`, and runs `work`. Raises `KeyTaken` if `take` finds no row.
 
         An operation may begin with SET TRANSACTION, which must be the first statement of a transaction. The transaction
@@ -95,7 +93,7 @@ class PostgresTransactions(Transactions):
 
         branch = PostgresBranch(key.gid, key.branch, connection, begin_again)
 
-        async def operation() -> tuple[_T, Sequence[str]]:
+        async def operation() -> tuple[T, Sequence[str]]:
             done = await work(branch, PostgresConnection(connection), within_s)
             if taken:
                 raise KeyTaken  # the operation has caught it

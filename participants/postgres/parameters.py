@@ -200,7 +200,7 @@ def _zone_named(name: str) -> tzinfo | None:
         return UTC  # a minimal system has no time zone database
     try:
         return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError):
+    except ZoneInfoNotFoundError, ValueError:
         if (fixed := _FIXED_OFFSET.fullmatch(name)) is None:
             return None
         offset = timedelta(hours=int(fixed["hours"]), minutes=int(fixed["minutes"] or 0))

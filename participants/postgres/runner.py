@@ -15,7 +15,7 @@ the reset, and can read its settings.
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import asyncpg
 
@@ -55,7 +55,6 @@ from .pool import LOST
 
 _log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
 OWN_USER: Final = "RESET SESSION AUTHORIZATION; RESET ROLE"
 """Undoes an operation's change of user or role."""
@@ -90,14 +89,14 @@ class Runner:
         self._used_up: set[Any] = set()
         """Connections in which an operation may have left session state. They are not reused."""
 
-    async def run(
+    async def run[T](
         self,
         key: BranchId,
         expires_s: float,
-        work: Callable[[Any, float], Awaitable[_T]],
+        work: Callable[[Any, float], Awaitable[T]],
         *,
         rank: Rank = Rank.LOOK,
-    ) -> _T:
+    ) -> T:
         """Calls `work` with a connection and the operation's time limit in seconds, and returns its result.
 
         Raises the exceptions of `work`, after a rollback. A `Refuse` caused by a lock then names the lock's holder.
@@ -142,9 +141,9 @@ class Runner:
             begin += f"; SET LOCAL lock_timeout TO {max(1, int(within_s * 1000))}"
         return begin
 
-    async def operate(
-        self, connection: Any, branch: PostgresBranch, begin: str, operation: Callable[[], Awaitable[_T]]
-    ) -> _T:
+    async def operate[T](
+        self, connection: Any, branch: PostgresBranch, begin: str, operation: Callable[[], Awaitable[T]]
+    ) -> T:
         """Runs `operation` in the transaction that the SQL `begin` starts, and returns its result.
 
         Raises `Refuse` for any failure of the operation, and `KeyTaken` if the last statement of `begin` finds no row.
@@ -162,7 +161,7 @@ class Runner:
                 raise KeyTaken
             try:
                 result = await operation()
-            except (Exception, SystemExit):
+            except Exception, SystemExit:
                 if not connection.is_closed() and not connection.is_in_transaction():
                     # Statements after the transaction's end were autocommitted, whatever failed later.
                     branch.end()

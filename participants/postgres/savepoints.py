@@ -15,12 +15,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ..calls.rollbacks import RollbackGuard
 from ..events.event import Published
-
-_T = TypeVar("_T")
 
 _EVENT_COUNT: Final = "outlast.event_count"
 _KEYWORD: Final = re.compile(r"\b(?:savepoint|rollback|release)\b")
@@ -102,7 +100,7 @@ class Savepoints:
         if self._open:
             await self._connection().execute("; ".join(f"SAVEPOINT {each.name}" for each in self._open))
 
-    async def run(self, query: str, method: Callable[..., Awaitable[_T]], /, *arguments: Any, **options: Any) -> _T:
+    async def run[T](self, query: str, method: Callable[..., Awaitable[T]], /, *arguments: Any, **options: Any) -> T:
         """Calls a method of asyncpg that runs `query`, and discards the events that the query rolls back."""
         if not mentions_savepoints(query):
             return await method(*arguments, **options)

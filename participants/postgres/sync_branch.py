@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from ..calls.bridge import Bridge
 from ..calls.sync_branch import SyncBranch
@@ -13,8 +13,6 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from .branch import PostgresBranch
-
-_Session = TypeVar("_Session", bound="Session")
 
 
 def collected(rows: Iterable[Any]) -> Sequence[Any]:
@@ -66,9 +64,9 @@ class SyncPostgresBranch(SyncBranch["PostgresBranch"]):
         return self._block("transaction", lambda: _Savepoint(self))
 
     @overload
-    def session(self) -> "AbstractContextManager[Session]": ...
+    def session(self) -> AbstractContextManager[Session]: ...
     @overload
-    def session(self, factory: Callable[..., _Session]) -> AbstractContextManager[_Session]: ...
+    def session[S: Session](self, factory: Callable[..., S]) -> AbstractContextManager[S]: ...
     def session(self, factory: Any = None) -> AbstractContextManager[Any]:
         """Opens a SQLAlchemy session in this transaction. The block ends with a flush, or a rollback if it raises.
 
@@ -93,7 +91,7 @@ class _Savepoint(AbstractContextManager[None]):
         self._branch.run_directly(lambda _: self._block.__aexit__(*error))
 
     @staticmethod
-    async def _entered(branch: "PostgresBranch") -> Any:
+    async def _entered(branch: PostgresBranch) -> Any:
         block = branch.transaction()
         await block.__aenter__()
         return block

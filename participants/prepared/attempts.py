@@ -7,27 +7,25 @@ last attempt immediately.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from ..manager import Unavailable
 
 REST_S: Final = 0.1
 """The pause after a failed attempt."""
 
-_Connection = TypeVar("_Connection")
 
-
-class Attempts(Generic[_Connection]):
+class Attempts[Connection]:
     """Opens connections with `connect`, which raises `Unavailable`. Used from one event loop."""
 
-    def __init__(self, connect: Callable[[], Awaitable[_Connection]]) -> None:
+    def __init__(self, connect: Callable[[], Awaitable[Connection]]) -> None:
         self._connect = connect
         self._trouble: Unavailable | None = None
         """The error of the last finished attempt; None if it succeeded."""
         self._again_at = 0.0
         self._trying = False
 
-    async def connect(self) -> _Connection:
+    async def connect(self) -> Connection:
         """Returns a new connection. Raises `Unavailable`, and any other exception of `connect`."""
         if self._trouble is None:
             return await self._attempt()
@@ -39,7 +37,7 @@ class Attempts(Generic[_Connection]):
         finally:
             self._trying = False
 
-    async def _attempt(self) -> _Connection:
+    async def _attempt(self) -> Connection:
         try:
             connection = await self._connect()
         except Unavailable as error:

@@ -9,25 +9,21 @@ lookups: an earlier lookup may have missed a branch that was prepared a moment l
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, TypeVar
-
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 
-class Batcher(Generic[_Item, _Result]):
+class Batcher[Item, Result]:
     """Calls `perform` with the queued items, one call at a time. All callers in a batch get its result or error."""
 
-    def __init__(self, perform: Callable[[Sequence[_Item]], Awaitable[_Result]], *, at_most: int = 256) -> None:
+    def __init__(self, perform: Callable[[Sequence[Item]], Awaitable[Result]], *, at_most: int = 256) -> None:
         self._perform = perform
         self._at_most = at_most
-        self._waiting: deque[tuple[_Item, asyncio.Future[_Result]]] = deque()
+        self._waiting: deque[tuple[Item, asyncio.Future[Result]]] = deque()
         self._task: asyncio.Task[None] | None = None
 
-    async def add(self, item: _Item) -> _Result:
+    async def add(self, item: Item) -> Result:
         """Queues `item`, and returns the result of the later call that includes it. Raises the errors of `perform`."""
         loop = asyncio.get_running_loop()
-        outcome: asyncio.Future[_Result] = loop.create_future()
+        outcome: asyncio.Future[Result] = loop.create_future()
         self._waiting.append((item, outcome))
         if self._task is None:
             # The task starts after all other ready tasks have run, and so have had a chance to add their items.
@@ -42,7 +38,7 @@ class Batcher(Generic[_Item, _Result]):
         finally:
             self._task = None
 
-    async def _call(self, batch: Sequence[tuple[_Item, asyncio.Future[_Result]]]) -> None:
+    async def _call(self, batch: Sequence[tuple[Item, asyncio.Future[Result]]]) -> None:
         if not batch:
             return
         try:

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from outlast.coordinator.protocol.messages import Gid
 
@@ -23,13 +23,11 @@ ENDED: Final = "(state <> 'aborted' OR result IS NULL)"
 
 _FAILED: Final = "state = 'aborted' AND result IS NULL AND reason IS NULL AND retryable"
 
-_Held = TypeVar("_Held")
 
-
-class Listing(NamedTuple, Generic[_Held]):
+class Listing[Held](NamedTuple):
     """The result of one lookup: the prepared branches, read first, and the rows of the requested branches."""
 
-    held: Mapping[BranchId, _Held]
+    held: Mapping[BranchId, Held]
     rows: Mapping[BranchId, BranchRecord]
 
 

@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ..calls.commit_hooks import Collector, after_commit
 from ..manager import BranchId
@@ -12,9 +12,7 @@ from .connection_queue import Rank
 
 ENDED_BY_OPERATION: Final = "transaction_ended: the operation ended the transaction in its database"
 
-_T = TypeVar("_T")
-
-Work = Callable[[Any, Connection, float], Awaitable[tuple[_T, Sequence[str]]]]
+type Work[T] = Callable[[Any, Connection, float], Awaitable[tuple[T, Sequence[str]]]]
 """Runs an operation on a branch with a time limit in seconds. Returns a result, and the statements on Outlast's own
 tables with which the transaction ends.
 """
@@ -44,7 +42,7 @@ class Transactions(ABC):
         """Builds a frequently used statement for `run`, with these values in place of each %s."""
         return self._dialect.filled(statement, values)
 
-    async def run(self, key: BranchId, expires_s: float, take: str, work: Work[_T], *, ends: bool = False) -> _T:
+    async def run[T](self, key: BranchId, expires_s: float, take: str, work: Work[T], *, ends: bool = False) -> T:
         """Locks a row with the statement `take`, and runs `work`. Returns its result once the transaction is durable.
 
         take: a statement that changes the row, or changes nothing if the row is not as expected. May be empty.
@@ -66,7 +64,7 @@ class Transactions(ABC):
         return result
 
     @abstractmethod
-    async def _run(self, key: BranchId, expires_s: float, take: str, work: Work[_T], rank: Rank) -> _T: ...
+    async def _run[T](self, key: BranchId, expires_s: float, take: str, work: Work[T], rank: Rank) -> T: ...
 
     @abstractmethod
     async def store(self, key: BranchId, expires_s: float, *changes: str) -> None:

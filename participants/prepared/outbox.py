@@ -19,7 +19,7 @@ import time
 import uuid
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from ..events.event import Published
 from ..events.outbox import ABOUT_LIMIT, Census, Count, Left, Waiting, report_reused_id
@@ -47,7 +47,7 @@ _RENUMBERED: Final = 2**62
 _STATEMENT_CHARACTERS: Final = 250_000
 """The amount of event text after which `publications` starts a new statement. Encoding makes the text larger."""
 
-Barrier: TypeAlias = Callable[[], Awaitable[None]]
+type Barrier = Callable[[], Awaitable[None]]
 """Waits until earlier work has reached the standbys. Raises `Unavailable`."""
 
 

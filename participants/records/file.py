@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import apsw
 
@@ -20,8 +20,6 @@ from ..manager import Unavailable
 from .branch_tables import Records
 from .errors import unavailable
 from .vfs import connect
-
-_T = TypeVar("_T")
 
 _locks: Final[set[int]] = set()
 """The descriptors that hold this process's locks."""
@@ -124,13 +122,13 @@ class RecordFile:
             self._records.create()
         return self._records
 
-    async def transact(self, function: Callable[[Records], _T]) -> _T:
+    async def transact[T](self, function: Callable[[Records], T]) -> T:
         """Runs `function` in a transaction, and returns its result once the transaction is durable.
 
         The function runs on a thread, and must not block. Raises `Unavailable` if the outcome is unknown.
         """
         loop = asyncio.get_running_loop()
-        future: asyncio.Future[_T] = loop.create_future()
+        future: asyncio.Future[T] = loop.create_future()
         self._waiting.append((function, future))
         if self._flush is None:
             self._flush = loop.create_task(self._flush_all())

@@ -143,7 +143,7 @@ class Sagas:
         """Like `ended`, for a gid's number."""
         return number < self.floor and number not in self.open
 
-    def merged(self, told: "Sagas") -> "Sagas":
+    def merged(self, told: Sagas) -> Sagas:
         """Merges two lists, in either order. A saga that has ended according to one of them has ended for good."""
         earlier, later = (self, told) if self.floor <= told.floor else (told, self)
         still = frozenset(number for number in later.open if number >= earlier.floor or number in earlier.open)

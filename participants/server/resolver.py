@@ -69,7 +69,7 @@ _LATE_S: Final = 0.02
 _ALARMS: Final = {404: "has no record of the transaction", 410: "no longer retains the transaction"}
 _ALL_FOREIGN: Final = "belongs to another cluster, as do all other configured coordinators"
 _HOLDS_NOTHING: Final = frozenset({Acked, Refused, ReadOnly})
-_OUTCOMES: Final[dict[str, type[Commit] | type[Abort]]] = {"committed": Commit, "aborted": Abort}
+_OUTCOMES: Final[dict[str, type[Commit | Abort]]] = {"committed": Commit, "aborted": Abort}
 
 
 class _Cluster:
@@ -138,7 +138,7 @@ class _Response(NamedTuple):
 
     status: int
     retry_after_s: float | None
-    outcome: type[Commit] | type[Abort] | None
+    outcome: type[Commit | Abort] | None
     cluster: str | None
     participant: str | None
 
@@ -435,7 +435,7 @@ class Resolver:
     def _jitter(self) -> float:
         return 0.5 + 0.5 * self._random.random()
 
-    async def _end(self, key: BranchId, doubt: _Doubt, outcome: type[Commit] | type[Abort]) -> None:
+    async def _end(self, key: BranchId, doubt: _Doubt, outcome: type[Commit | Abort]) -> None:
         message = outcome(gid=key.gid, branch=key.branch)
         if outcome is Abort and doubt.reserved:
             # If the record is lost, a plain abort would store a tombstone, which hides the loss from the leader. A

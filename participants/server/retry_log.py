@@ -1,7 +1,7 @@
 """Logs failed work that will be retried. No client receives these failures as a refusal."""
 
 import logging
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Final
 
@@ -32,10 +32,10 @@ class _RateLimit:
     """Admits each failure once per interval, up to a limit for all failures together."""
 
     def __init__(self) -> None:
-        self._logged: set[Hashable] = set()
+        self._logged: set[tuple[object, ...]] = set()
         self._reset_at_s = -inf
 
-    def admit(self, failure: Hashable, now_s: float) -> bool:
+    def admit(self, failure: tuple[object, ...], now_s: float) -> bool:
         """Whether to log `failure` now."""
         if now_s >= self._reset_at_s:
             self._logged.clear()

@@ -5,7 +5,7 @@ import os
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from ..manager import ResourceManager
 from ..operations import Operations
@@ -14,8 +14,6 @@ from ..sqlite.manager import SqliteManager
 from .on_server import ServerKind
 from .places import dsn_of
 from .storage import database, fill
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +53,7 @@ def kind_of(dsn: str) -> ServerKind:
     raise SettingsError(f"the shop runs on PostgreSQL, MariaDB, MySQL or SQLite files, not on {scheme:.20}")
 
 
-def wait_for(work: Coroutine[Any, Any, _T]) -> _T:
+def wait_for[T](work: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine to completion, blocking any running event loop. For seeding and audits only."""
     with ThreadPoolExecutor(max_workers=1) as thread:
         return thread.submit(asyncio.run, work).result()

@@ -21,7 +21,7 @@ from .connection_events import listen_on
 
 _log = logging.getLogger(__name__)
 
-_watches: Final["WeakKeyDictionary[Session, ref[CloseWatch]]"] = WeakKeyDictionary()
+_watches: Final[WeakKeyDictionary[Session, ref[CloseWatch]]] = WeakKeyDictionary()
 """The values are weak too, because a watch refers to its session."""
 
 

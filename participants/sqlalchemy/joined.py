@@ -233,7 +233,7 @@ def _bind_of(session: Session) -> Any:
     """Returns the session's default engine or connection, or None if it has none."""
     try:
         return session.bind or session.get_bind()
-    except (UnboundExecutionError, TypeError, AssertionError):  # a session that routes queries may need a model
+    except UnboundExecutionError, TypeError, AssertionError:  # a session that routes queries may need a model
         return None
 
 

@@ -29,7 +29,7 @@ _CONTAINS_JSON: Final = """
 """
 
 
-async def decoding_json(connection: Any, prepare: Callable[[], Awaitable[Any]]) -> "ColumnDecoder | CodecDecoder":
+async def decoding_json(connection: Any, prepare: Callable[[], Awaitable[Any]]) -> ColumnDecoder | CodecDecoder:
     """Prepares a statement whose `fetch` decodes JSON, as on a connection that SQLAlchemy has set up itself."""
     prepared = await prepare()
     types = [column.type for column in prepared.get_attributes()]

@@ -35,7 +35,7 @@ async def execute_counting_rows(branch: Any, query: str, rows: Sequence[Sequence
     for index, row in enumerate(rows):
         try:
             tag = await branch.execute(query, *row)
-        except (asyncpg.DataError, asyncpg.InterfaceError):
+        except asyncpg.DataError, asyncpg.InterfaceError:
             if index:
                 # If the driver has rejected a value, the server has seen no error. A caller that catches the exception
                 # could then commit the earlier rows without the rest.

@@ -19,7 +19,7 @@ from .sync_sessions import session_in
 
 _log = logging.getLogger(__name__)
 
-_lent: ContextVar["_Connection"] = ContextVar("outlast_lent")
+_lent: ContextVar[_Connection] = ContextVar("outlast_lent")
 """The object that the engine receives when it opens a connection."""
 
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequen
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import Any, Final, Self, TypeAlias, cast
+from typing import Any, Final, Self, cast
 
 from sqlalchemy import event
 from sqlalchemy.exc import SQLAlchemyError
@@ -35,7 +35,7 @@ _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE RE
 
 _INSERT: Final = re.compile(r"\s*INSERT\b", re.IGNORECASE)
 
-_Decoder: TypeAlias = ColumnDecoder | CodecDecoder | PsycopgResults
+type _Decoder = ColumnDecoder | CodecDecoder | PsycopgResults
 
 _lent: ContextVar[Any] = ContextVar("outlast_lent")
 """The object that the engine receives when it opens a connection."""
@@ -72,7 +72,7 @@ def _require_isolation(adapted: Any, wanted: str) -> None:
         raise ValueError(f"branch.session() cannot raise the isolation level from {actual} to {wanted}: {advice}")
 
 
-def connect(connection: "AsyncpgConnection | AsyncmyConnection") -> AsyncConnection:
+def connect(connection: AsyncpgConnection | AsyncmyConnection) -> AsyncConnection:
     """SQLAlchemy's connection on top of a branch's. Start it in the same task."""
     _lent.set(connection)
     imitates_psycopg = isinstance(connection, AsyncpgConnection) and connection.imitates_psycopg
@@ -80,7 +80,7 @@ def connect(connection: "AsyncpgConnection | AsyncmyConnection") -> AsyncConnect
 
 
 @asynccontextmanager
-async def session_on(connection: "AsyncpgConnection | AsyncmyConnection", factory: Any) -> AsyncIterator[AsyncSession]:
+async def session_on(connection: AsyncpgConnection | AsyncmyConnection, factory: Any) -> AsyncIterator[AsyncSession]:
     """A session on a branch's connection. It is flushed at the end of the block."""
     block = connection.block
     async with connect(connection) as bind:
@@ -164,7 +164,7 @@ class AsyncpgConnection:
         await self._branch.executemany(query, rows)
         return None
 
-    async def prepare(self, query: str, *, name: str | None = None) -> "_NestedStatement | _GuardedStatement":
+    async def prepare(self, query: str, *, name: str | None = None) -> _NestedStatement | _GuardedStatement:
         """Prepares a statement on the branch. SQLAlchemy sends every statement through this method."""
         if (nested := NESTED.fullmatch(query)) is not None:
             return _NestedStatement(self.block, nested[1], nested[2])
@@ -327,7 +327,7 @@ class _Cursor:
         self._rows = await self._connection.branch.fetch(sql if parameters else sql % (), parameters or ())
         done = self._connection.runs.outcome
         self.description, self.rowcount, self.lastrowid = done.description, done.rowcount, done.lastrowid
-        return self.rowcount
+        return int(self.rowcount)
 
     async def executemany(self, sql: str, rows: Sequence[Any]) -> int:
         self.rowcount = sum([await self.execute(sql, row) for row in rows])

@@ -8,7 +8,7 @@ stay in the thread.
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
@@ -24,7 +24,6 @@ from .session_block import SessionBlock
 if TYPE_CHECKING:
     from .operations import AsyncmyConnection, AsyncpgConnection
 
-_T = TypeVar("_T")
 
 _REACH_THE_DATABASE: Final = frozenset({"commit", "execute", "executemany", "rollback"})
 _PSYCOPG_COPIES: Final = frozenset({"copy", "copy_expert", "copy_from", "copy_to"})
@@ -32,7 +31,7 @@ _PSYCOPG_COPIES: Final = frozenset({"copy", "copy_expert", "copy_from", "copy_to
 
 @contextmanager
 def session_through(
-    bridge: Bridge, connection: "AsyncpgConnection | AsyncmyConnection", factory: Any
+    bridge: Bridge, connection: AsyncpgConnection | AsyncmyConnection, factory: Any
 ) -> Iterator[Session]:
     """A session on the connection of an async branch."""
     from .operations import AsyncpgConnection, connect  # needs greenlet, which SQLite does not
@@ -81,10 +80,10 @@ def session_in(
             session.close()
 
 
-def _wait(bridge: Bridge, coroutine: Coroutine[Any, Any, _T]) -> _T:
+def _wait[T](bridge: Bridge, coroutine: Coroutine[Any, Any, T]) -> T:
     begun = False
 
-    def begin() -> Coroutine[Any, Any, _T]:
+    def begin() -> Coroutine[Any, Any, T]:
         nonlocal begun
         begun = True
         return coroutine

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, overload
 
 import apsw
 
@@ -32,7 +32,6 @@ from .watchdog import Watchdog
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
-_Session = TypeVar("_Session", bound="Session")
 
 _log = logging.getLogger(__name__)
 
@@ -155,7 +154,7 @@ class SqliteBranch:
         return cursor
 
     def execute_traced(
-        self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: "apsw.ExecTracer | None"
+        self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: apsw.ExecTracer | None
     ) -> Any:
         """Like `execute`, for adapters. `trace` is called before each statement runs."""
         require_sql_text(sql)
@@ -236,9 +235,9 @@ class SqliteBranch:
             self.savepoints.release(name)
 
     @overload
-    def session(self) -> "AbstractContextManager[Session]": ...
+    def session(self) -> AbstractContextManager[Session]: ...
     @overload
-    def session(self, factory: Callable[..., _Session]) -> AbstractContextManager[_Session]: ...
+    def session[S: Session](self, factory: Callable[..., S]) -> AbstractContextManager[S]: ...
     def session(self, factory: Any = None) -> AbstractContextManager[Any]:
         """Opens a SQLAlchemy session in this transaction. The block ends with a flush, or a rollback if it raises.
 

@@ -39,14 +39,14 @@ _functions: Final[WeakKeyDictionary[apsw.Connection, set[tuple[str, int]]]] = We
 class Connection:
     """The part of `sqlite3.Connection` that works inside a branch."""
 
-    def __init__(self, branch: "SqliteBranch") -> None:
+    def __init__(self, branch: SqliteBranch) -> None:
         self.branch = branch
 
-    def cursor(self) -> "Cursor":
+    def cursor(self) -> Cursor:
         """Returns a new cursor."""
         return Cursor(self)
 
-    def execute(self, sql: str, parameters: Parameters = ()) -> "Cursor":
+    def execute(self, sql: str, parameters: Parameters = ()) -> Cursor:
         """Runs a statement on a new cursor."""
         return self.cursor().execute(sql, parameters)
 

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, cast
 import apsw
 
 from .replay import row_of
-from .schema import Key, Table, Value
+from .schema import NO_CHANGE, Key, Table, Value
 
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS outlast_lock(
@@ -38,7 +38,7 @@ CREATE INDEX IF NOT EXISTS outlast_lock_holder ON outlast_lock(holder);
 
 
 _Row = Sequence[object]
-"""Values, and `apsw.no_change` where a changeset leaves one out."""
+"""Values, and `NO_CHANGE` where a changeset leaves one out."""
 
 
 class Mode(IntEnum):
@@ -142,7 +142,7 @@ class WantedLocks:
         # A changeset leaves out what did not change, but a key of several columns needs all of them.
         before = row_of(db, table, primary, own)
         assert before is not None, "its changes are rolled back"
-        after = [was if is_now is apsw.no_change else is_now for was, is_now in zip(before, new, strict=True)]
+        after = [was if is_now is NO_CHANGE else is_now for was, is_now in zip(before, new, strict=True)]
         for key in moved:
             self._claim(key, _told(before, key.columns), _told(after, key.columns))
         for reference in referring:
@@ -150,14 +150,14 @@ class WantedLocks:
 
 
 def _changed(new: _Row, columns: Sequence[int]) -> bool:
-    return any(new[at] is not apsw.no_change for at in columns)
+    return any(new[at] is not NO_CHANGE for at in columns)
 
 
 def _told(row: _Row, columns: Sequence[int]) -> list[Value]:
     values: list[Value] = []
     for at in columns:
         value = row[at]
-        assert value is not apsw.no_change, "a changeset always contains the primary key, and all of a whole row"
+        assert value is not NO_CHANGE, "a changeset always contains the primary key, and all of a whole row"
         values.append(cast("Value", value))
     return values
 

@@ -47,7 +47,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import apsw
 
@@ -74,7 +74,6 @@ _log = logging.getLogger(__name__)
 
 __all__ = ["AlreadyOpen", "SchemaUnfit", "SqliteBranch", "SqliteManager", "SqliteSettings"]
 
-_T = TypeVar("_T")
 
 _LOOKS_PER_LIMIT: Final = 10
 """How often the watchdog looks within `work_within_s`."""
@@ -202,7 +201,7 @@ class SqliteManager:
         await self._call(self._close)
         self._thread.shutdown()
 
-    async def _call(self, function: Callable[..., _T], *arguments: Any) -> _T:
+    async def _call[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Runs `function` on the database's thread. While it waits, the watchdog looks at that thread's operation."""
         loop, every_s = asyncio.get_running_loop(), self._settings.work_within_s / _LOOKS_PER_LIMIT
 
@@ -269,13 +268,13 @@ class SqliteManager:
         except apsw.Error as error:
             raise unavailable(f"{self._path}: {error}", error) from error
 
-    def _read(self, read: Callable[[Records], _T]) -> _T:
+    def _read[T](self, read: Callable[[Records], T]) -> T:
         try:
             return read(self._usable().records)
         except apsw.Error as error:
             raise unavailable(f"{self._path}: {error}", error) from error
 
-    def _change(self, change: Callable[[Store], _T]) -> _T:
+    def _change[T](self, change: Callable[[Store], T]) -> T:
         try:
             result = change(self._usable())
             self._place.require()

@@ -17,7 +17,7 @@ from outlast.coordinator.reading.references import MARK
 
 from ..events.event import DATA_LIMIT_BYTES, KEY_LIMIT
 from ..events.outbox import ABOUT_LIMIT, Census, Count, Left, Waiting, report_reused_id
-from .schema import OUTBOX
+from .schema import OUTBOX, Value
 
 _NOW: Final = "((julianday('now') - 2440587.5) * 86400.0)"
 """The current Unix time, by the clock that also sets `due`. SQLite has a shorter expression only since 3.42."""
@@ -97,7 +97,7 @@ class SqliteOutbox:
         self._backlog = False
         """Whether the last poll found more deliverable events than it could take."""
 
-    async def _rows(self, sql: str, *parameters: object) -> list[Any]:
+    async def _rows(self, sql: str, *parameters: Value) -> list[Any]:
         """Runs one statement, which is a transaction by itself."""
         rows: list[Any] = await self._in_thread(lambda db: db.execute(sql, parameters).fetchall())
         return rows

@@ -14,7 +14,7 @@ from typing import Final
 
 import apsw
 
-from .schema import Key, Table, Value, quoted
+from .schema import NO_CHANGE, Key, Table, Value, quoted
 
 STORAGE_ERRORS: Final = (
     apsw.BusyError,
@@ -102,7 +102,7 @@ def lost_change(db: apsw.Connection, tables: Mapping[str, Table], redo: bytes) -
         if table is None or new is None:
             continue
         expected = {at: (change.old or new)[at] for at in table.keys[0].columns}
-        expected |= {at: value for at, value in enumerate(new) if value is not apsw.no_change}
+        expected |= {at: value for at, value in enumerate(new) if value is not NO_CHANGE}
         columns, marks = ", ".join(quoted(table.columns[at]) for at in expected), ", ".join("?" * len(expected))
         find = f"SELECT 1 FROM main.{quoted(table.name)} WHERE ({columns}) IS ({marks}) LIMIT 1"  # noqa: S608  # quoted
         if db.execute(find, [_value(each) for each in expected.values()]).get is None:
@@ -137,7 +137,7 @@ def with_deletes_first(db: apsw.Connection, tables: Mapping[str, Table], redo: b
                 (gone if new is None else others).add_change(change)
                 continue
             key = table.keys[0]
-            if all(new[at] is apsw.no_change for at in key.columns):
+            if all(new[at] is NO_CHANGE for at in key.columns):
                 others.add_change(change)
                 continue
             row = row_of(db, table, key, [_value(old[at]) for at in key.columns])
@@ -170,4 +170,4 @@ def _value(told: object) -> Value:
 
 
 def _differs(told: object, there: Value) -> bool:
-    return told is not apsw.no_change and (type(told), told) != (type(there), there)
+    return told is not NO_CHANGE and (type(told), told) != (type(there), there)

@@ -19,7 +19,7 @@ from ..sandbox import Changes, Row, Sandbox
 from .locks import Locks
 from .outbox import SCHEMA
 from .replay import row_of
-from .schema import OWN_PREFIX, Table, Value, read_tables
+from .schema import NO_CHANGE, OWN_PREFIX, Table, Value, read_tables
 from .scripts import run_first
 from .work import SqliteSettings, TransactionLost, Worker
 
@@ -97,7 +97,7 @@ class SqliteSandbox(Sandbox):
                 if old is not None and new is not None:  # an update holds only the key and the changed columns
                     key = table.keys[0]
                     new = row_of(self._db, table, key, [cast("Value", old[at]) for at in key.columns]) or ()
-                    old = tuple(now if was is apsw.no_change else was for was, now in zip(old, new, strict=True))
+                    old = tuple(now if was is NO_CHANGE else was for was, now in zip(old, new, strict=True))
                 changed.append((table, old, new))
         came = {(table.name, new[table.keys[0].columns[0]]) for table, old, new in changed if old is None and new}
         found: Changes = defaultdict(Counter)

@@ -25,6 +25,9 @@ OUTBOX: Final = f"{OWN_PREFIX}outbox"
 Value = int | float | bytes | str | None
 """What a column of a row may hold."""
 
+NO_CHANGE: Final[object] = apsw.no_change
+"""Marks a value that a changeset leaves out. APSW's stubs declare it as a class, although it is an instance."""
+
 PRIMARY: Final = ""
 """The name of a table's primary key; the others are called after their index."""
 

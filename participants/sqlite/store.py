@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import apsw
 
@@ -67,7 +67,6 @@ from .work import Effects, SqliteSettings, TransactionLost, Worker
 
 _log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
 _UNHEARD: Final = BranchRecord()
 
@@ -288,7 +287,7 @@ class Store:
                         begun.add(turn.key)
         return begun
 
-    def use(self, function: Callable[[apsw.Connection], _T]) -> _T:
+    def use[T](self, function: Callable[[apsw.Connection], T]) -> T:
         """Calls `function` with the connection, and returns its result. The function manages its own transactions."""
         return function(self._db)
 

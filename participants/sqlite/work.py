@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple, cast
 
 import apsw
 
@@ -36,7 +36,6 @@ from .watchdog import Watchdog
 
 _log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
 _PROGRESS_STEPS: Final = 4000
 """How many steps of SQLite's virtual machine pass between deadline checks; they take well below a millisecond."""
@@ -244,12 +243,12 @@ class Worker:
             if self._db.in_transaction:
                 self._db.execute(end)
 
-    def _called(self, branch: SqliteBranch, function: Callable[[], _T]) -> _T:
+    def _called[T](self, branch: SqliteBranch, function: Callable[[], T]) -> T:
         """Calls `function`, which runs an operation on `branch`, and returns its result.
 
         Raises `Refuse`, `TransactionLost`, and storage errors.
         """
-        value: _T | None = None
+        value: T | None = None
         refusal: Refuse | None = None
         self._denied = None
         self._limit_sql(self._settings.operation_within_s)
@@ -291,7 +290,7 @@ class Worker:
                 branch.gid,
                 ", ".join(sorted(branch.missed_locks)),
             )
-        return cast("_T", value)
+        return cast("T", value)
 
     def _limit_sql(self, within_s: float) -> None:
         """From now on, statements are those of an operation, and are interrupted after `within_s`."""

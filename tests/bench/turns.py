@@ -12,14 +12,12 @@ import os
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import median
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from outlast.cluster.lab.processes import Processes
 from outlast.cluster.lab.servers.server import children_of
 from outlast.cluster.local.process import Identity
 from tests.bench.load import run
-
-_T = TypeVar("_T")
 
 Turns = dict[str, list[dict[str, Any]]]
 """What each side did in each round, the first one being compared with all others."""
@@ -151,7 +149,7 @@ def options(description: str | None) -> argparse.ArgumentParser:
     return parser
 
 
-def carry_out(measure: Callable[[argparse.Namespace], Coroutine[Any, Any, _T]], parser: argparse.ArgumentParser) -> _T:
+def carry_out[T](measure: Callable[[argparse.Namespace], Coroutine[Any, Any, T]], parser: argparse.ArgumentParser) -> T:
     """What `measure` finds, as the command line asks for it."""
     arguments = parser.parse_args()
     print(f"{os.cpu_count()} processors; medians of {arguments.rounds} rounds, turns of {arguments.seconds:g} s each")

@@ -32,7 +32,7 @@ def read_by_the_library(text: bytes) -> Any:
     """The value, or what says that there is none."""
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return Malformed
 
 

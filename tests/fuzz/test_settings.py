@@ -214,7 +214,7 @@ def _first_node(path: Path) -> NodeConfig:
     text = path.read_bytes()
     try:
         plain = tomllib.loads(text.decode())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return NodeConfig.load(path)
     assert plain["nodes"][0]["id"]
     return NodeConfig.load(path)

@@ -190,7 +190,6 @@ print(*(alarm.split()[0] for alarm in alarms))
 
 
 def test_a_pool_thread_does_not_inherit_the_call_that_started_it():
-    # Before Python 3.14, the option has no effect, and threads never inherit the context.
     command = [sys.executable, "-X", "thread_inherit_context=1", "-c", SHARED_POOL]
     assert subprocess.check_output(command, text=True) == "second\n"
 

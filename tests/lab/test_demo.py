@@ -347,5 +347,5 @@ def read(path: Path) -> str:
     """The command line of a process; empty when it has ended meanwhile."""
     try:
         return path.read_text(errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""

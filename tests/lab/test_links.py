@@ -34,7 +34,7 @@ async def echo() -> AsyncIterator[int]:
             writer.write(b"end")
             writer.close()
             await writer.wait_closed()
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass  # broken on the far side, or the test is over
         finally:
             writer.transport.abort()

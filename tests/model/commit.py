@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import combinations, groupby, pairwise
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from outlast.cluster.lab.compare.automaton import (
     AbortBranch,
@@ -106,7 +106,7 @@ class State(NamedTuple):
     deaths: int
 
 
-Move: TypeAlias = tuple[str | None, State, bool]
+type Move = tuple[str | None, State, bool]
 """The words for a step, where it leads to, and whether it helps."""
 
 
@@ -129,7 +129,7 @@ class CommitWorld:
         mortal = self.names if scope.mortal is None else scope.mortal
         self._mortal = [position for position, name in enumerate(self.names) if name in mortal]
 
-    def __enter__(self) -> "CommitWorld":
+    def __enter__(self) -> CommitWorld:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -84,7 +84,7 @@ def _explore(world: World | SagaWorld | CommitWorld, limit: int, outlines: bool)
     return result
 
 
-def _path(states: list[StateId], parents: "array[int]", number: int) -> list[StateId]:
+def _path(states: list[StateId], parents: array[int], number: int) -> list[StateId]:
     path = []
     while number >= 0:
         path.append(states[number])
@@ -92,7 +92,7 @@ def _path(states: list[StateId], parents: "array[int]", number: int) -> list[Sta
     return path[::-1]
 
 
-def _first_stuck(settled: list[int], targets: "array[int]", helps: bytearray, starts: "array[int]") -> int | None:
+def _first_stuck(settled: list[int], targets: array[int], helps: bytearray, starts: array[int]) -> int | None:
     """The first state, in breadth-first order, from which helpful steps reach no settled one."""
     count = len(starts) - 1
     # The reversed graph, in the same packed form.

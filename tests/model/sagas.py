@@ -165,7 +165,7 @@ class SagaWorld:
         self._part_numbers: dict[Part, int] = {}
         self._proposed: dict[object, tuple[tuple[TransactionEntry, str, bool], ...]] = {}
 
-    def __enter__(self) -> "SagaWorld":
+    def __enter__(self) -> SagaWorld:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -77,14 +77,14 @@ class CountingTally(Tally, frozen=True):
 
     count: int = 0
 
-    def heard(self, answer: Answer) -> "CountingTally":
+    def heard(self, answer: Answer) -> CountingTally:
         more = 1 if isinstance(answer, Prepared) and self.count < 3 else 0
         return self._counted(Tally.heard(self, answer), self.count + more)
 
-    def asked_to_abort(self, reason: str) -> "CountingTally":
+    def asked_to_abort(self, reason: str) -> CountingTally:
         return self._counted(Tally.asked_to_abort(self, reason), self.count)
 
-    def _counted(self, tally: Tally, count: int) -> "CountingTally":
+    def _counted(self, tally: Tally, count: int) -> CountingTally:
         return CountingTally(
             votes=tally.votes,
             acked=tally.acked,
@@ -248,7 +248,7 @@ def _prepares_below_the_floor(branch: BranchRecord, gid: str, horizon: Horizon) 
 
 
 class _Ledger(Ledger):
-    def fork(self) -> "Ledger":
+    def fork(self) -> Ledger:
         copy = super().fork()
         copy.__class__ = type(self)
         return copy

@@ -303,7 +303,7 @@ class World:
         self._tallies_of = cache(self._tallies)
         self._registry = patch.dict(PROTOCOLS, {"2pc": self.rules.protocol})
 
-    def __enter__(self) -> "World":
+    def __enter__(self) -> World:
         # The ledger finds protocols by name; a variant has to be found under the real one.
         self._registry.start()
         return self

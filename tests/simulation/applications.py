@@ -28,7 +28,7 @@ class _GivesUp(Exception):
 class Application(Client):
     """One application, through all its lives."""
 
-    def __init__(self, world: "World", name: str, rng: random.Random) -> None:
+    def __init__(self, world: World, name: str, rng: random.Random) -> None:
         super().__init__(world, name, rng)
         self._dies_in = -1
         """So many steps are left; none for whoever does not die."""

@@ -135,7 +135,7 @@ class Heard:
     """Whom a bank tells what happens in it."""
 
     decided: Callable[[str, str, str], None]
-    changed: Callable[["Bank"], None]
+    changed: Callable[[Bank], None]
     counted: Callable[[str], None]
     started: Callable[[BranchId], None] = lambda _: None
     """A step of a saga has begun, and somebody has to say when it is done."""

@@ -34,7 +34,7 @@ class Client:
     rests_s = 0.35
     """Between two transfers."""
 
-    def __init__(self, world: "World", name: str, rng: random.Random) -> None:
+    def __init__(self, world: World, name: str, rng: random.Random) -> None:
         self.world = world
         self.name = name
         self.rng = rng

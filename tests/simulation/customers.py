@@ -29,7 +29,7 @@ _ASKS_ELSEWHERE_S = 0.2
 class Customers:
     """All of them, on one machine."""
 
-    def __init__(self, world: "World", name: str, rng: random.Random) -> None:
+    def __init__(self, world: World, name: str, rng: random.Random) -> None:
         assert world.plan.strain is not None
         self.world = world
         self.name = name

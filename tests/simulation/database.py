@@ -90,7 +90,7 @@ class Connection(asyncio.Protocol):
         self._lost = False
 
     @classmethod
-    async def open(cls, address: str, *, within_s: float) -> "Connection":
+    async def open(cls, address: str, *, within_s: float) -> Connection:
         """Raises `Lost`."""
         try:
             async with asyncio.timeout(within_s):

@@ -34,7 +34,7 @@ class _Heard:
 
 
 class _Exchange(asyncio.Protocol):
-    def __init__(self, answer: "asyncio.Future[tuple[int, bytes]]") -> None:
+    def __init__(self, answer: asyncio.Future[tuple[int, bytes]]) -> None:
         self._answer = answer
         self._heard = _Heard()
         self._parser = httptools.HttpResponseParser(self._heard)

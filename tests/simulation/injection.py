@@ -19,7 +19,7 @@ _CRASH_PATIENCE_S = 1.5
 class Injector:
     """All methods are the world's business: they run in no machine's life."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self.world = world
         self.healed = False
         self.start_s = 0.0
@@ -53,7 +53,7 @@ class Injector:
         else:
             self.inject(fault, who, tell)
 
-    def _teller(self, fault: Fault, who: str) -> "Tell":
+    def _teller(self, fault: Fault, who: str) -> Tell:
         """What became of it, for the checkers; the first word counts."""
         told = False
 
@@ -116,7 +116,7 @@ class Injector:
         put(worst(suffered.values()))
         self._later(fault.for_s, over)
 
-    def inject(self, fault: Fault, who: str, tell: "Tell") -> None:
+    def inject(self, fault: Fault, who: str, tell: Tell) -> None:
         """Let it happen, and tell whether it hit: now, or when that is known."""
         world, net = self.world, self.world.net
         machine = world.machines.get(who)
@@ -239,7 +239,7 @@ class Injector:
                 raise ValueError(fault.kind)
         tell(missed)
 
-    def _nothing(self, machine: Machine, tell: "Tell") -> Callable[[], None]:
+    def _nothing(self, machine: Machine, tell: Tell) -> Callable[[], None]:
         """What waits for a certain call came to nothing: when this is called, and when all is healed."""
         life = machine.life
 

@@ -98,7 +98,7 @@ class World:
                 self.disk.crash_at = self.disk.calls + self.rng.randrange(1, 12)
             try:
                 self.open()
-            except (PowerLost, SyncFailed, OSError):
+            except PowerLost, SyncFailed, OSError:
                 self.die(power=self.rng.random() < 0.7)
                 continue
             self.disk.crash_at = None
@@ -137,7 +137,7 @@ class World:
         except JournalFailed:
             if self.journal.failure is None:
                 raise
-        except (JournalOverrun, StillFull):
+        except JournalOverrun, StillFull:
             pass
 
     # What is done.

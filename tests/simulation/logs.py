@@ -36,7 +36,7 @@ class Log(logging.Handler):
         self._world = world
         self._before: list[tuple[logging.Logger, list[logging.Handler], int, bool]] = []
 
-    def __enter__(self) -> "Log":
+    def __enter__(self) -> Log:
         for root in _ROOTS:
             logger = logging.getLogger(root)
             self._before.append((logger, logger.handlers, logger.level, logger.propagate))

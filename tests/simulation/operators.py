@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 
-async def edit_files(world: "World") -> None:
+async def edit_files(world: World) -> None:
     """Every file gets all rows, at whatever level the cluster works, and the nodes restart without any care."""
     rng = world.stream("files")
     world.peers = world.peers_of(world.names)
@@ -25,7 +25,7 @@ async def edit_files(world: "World") -> None:
             await asyncio.sleep(0.2)
 
 
-async def operate(world: "World", who: str) -> None:
+async def operate(world: World, who: str) -> None:
     """Nothing that it asks for may do harm. Whoever has come back empty is told to rejoin, also after all is healed."""
     rng = world.stream(who)
     while True:

@@ -30,7 +30,7 @@ _LOOK_S = 0.05
 class Recovery:
     """Recovers a cluster from one disaster."""
 
-    def __init__(self, world: "World", disaster: Disaster, began_s: float) -> None:
+    def __init__(self, world: World, disaster: Disaster, began_s: float) -> None:
         self._world = world
         self._disaster = disaster
         self._began_s = began_s

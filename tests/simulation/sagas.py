@@ -69,7 +69,7 @@ class SagaClient(Client):
 class Completions:
     """Tells the cluster of steps that are done some time after they have begun, or refuses them."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
         self._expected: set[BranchId] = set()
 

@@ -8,7 +8,7 @@ transactions and their locks end with their connection.
 import asyncio
 import random
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from outlast.cluster.lab.virtual.machines import LIFE, Machine
 from outlast.coordinator.protocol.messages import Gid
@@ -17,7 +17,6 @@ from outlast.participants.prepared import PreparedSettings
 from outlast.participants.rules.branch import FORGOTTEN_REASON, BranchRecord, Horizon, State, may_prepare
 from tests.simulation.bank import Store
 
-Result = TypeVar("Result")
 AT_ONCE = 2
 """Statements at work; the next ones wait."""
 LOCK_WITHIN_S = PreparedSettings().lock_within_s
@@ -35,7 +34,7 @@ class Refused(Exception):
 class Session:
     """One connection, as its client sees it: one statement after the other."""
 
-    def __init__(self, server: "Server", within_s: float) -> None:
+    def __init__(self, server: Server, within_s: float) -> None:
         self.server = server
         self.client = LIFE.get()
         self.closed = False
@@ -48,7 +47,7 @@ class Session:
         self._answer: asyncio.Future[Any] | None = None
         self._work: asyncio.Task[None] | None = None
 
-    async def run(
+    async def run[Result](
         self, does: Callable[[], Result], *, cost: float = 1.0, takes: Callable[[], bool] | None = None
     ) -> Result:
         """What `does` returns. It is done when `takes` has been true, in time. Raises `Lost`, `Refused`."""
@@ -94,7 +93,7 @@ class Server:
         machine: Machine,
         store: Store,
         rng: random.Random,
-        changed: Callable[["Server"], None],
+        changed: Callable[[Server], None],
         *,
         statement_s: float,
     ) -> None:
@@ -147,7 +146,7 @@ class Server:
     async def serve(
         self,
         session: Session,
-        answer: "asyncio.Future[Any]",
+        answer: asyncio.Future[Any],
         does: Callable[[], Any],
         cost: float,
         takes: Callable[[], bool] | None,

@@ -47,8 +47,8 @@ class Steps:
 
     tables: dict[str, dict[Any, Any]]
     _rng: random.Random
-    _behaviour: "Behaviour"
-    _heard: "Heard"
+    _behaviour: Behaviour
+    _heard: Heard
     _put: Callable[[str, Any, Any], None]
     _free: Callable[[str], Any]
     _sync: Callable[[], Any]

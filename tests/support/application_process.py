@@ -22,7 +22,7 @@ class Stops:
     def __init__(self, source: Any, moment: str) -> None:
         self._source, self._moment = source, moment
 
-    async def outlast_begin(self, gid: str, branch: str) -> "StoppingWork":
+    async def outlast_begin(self, gid: str, branch: str) -> StoppingWork:
         return StoppingWork(await self._source.outlast_begin(gid, branch), gid, self._moment)
 
 

@@ -35,7 +35,7 @@ class Breaking(SocketBefore):
                     break
                 up_writer.write(data)
                 await up_writer.drain()
-        except (ConnectionError, asyncio.CancelledError):
+        except ConnectionError, asyncio.CancelledError:
             pass  # one end is gone, and so is the other; or the test is over
         finally:
             back.cancel()

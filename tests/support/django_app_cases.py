@@ -5,7 +5,9 @@ import sqlite3
 import time
 from contextlib import ExitStack, suppress
 
+import django
 import pytest
+from django.apps import apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
@@ -360,6 +362,12 @@ def test_a_wrong_setting_is_reported(settings, setting, code, text):
     (found,) = checks.run_checks(tags=["outlast"], databases=[])
     assert found.id == f"outlast.{code}"
     assert text in found.msg
+
+
+def test_the_app_rejects_an_unsupported_django(monkeypatch):
+    monkeypatch.setattr(django, "VERSION", (5, 2, 0, "final", 0))
+    with pytest.raises(ImproperlyConfigured, match=r"needs Django 6\.1 or later, but 5\.2 is installed"):
+        apps.get_app_config("outlast").ready()
 
 
 @pytest.mark.django_db(databases=BOTH)

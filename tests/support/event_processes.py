@@ -77,7 +77,7 @@ class Database:
                 await closed
         self._connection = None
 
-    def another(self) -> "Database":
+    def another(self) -> Database:
         """The same with a connection of its own."""
         return Database(self.kind, self._server, self.where)
 

@@ -20,7 +20,7 @@ class Proposal:
 class HandLog:
     """One node's end of a `Replicas`: the `ReplicatedLog` protocol."""
 
-    def __init__(self, replicas: "Replicas", node: str) -> None:
+    def __init__(self, replicas: Replicas, node: str) -> None:
         self._replicas = replicas
         self._node = node
         self.machine: StateMachine | None = None

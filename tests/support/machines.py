@@ -47,7 +47,7 @@ class Machine:
     """
 
     def __init__(
-        self, folder: Path, network: Network, name: str, hosts: Mapping[str, str], *, image: "Machine | None" = None
+        self, folder: Path, network: Network, name: str, hosts: Mapping[str, str], *, image: Machine | None = None
     ) -> None:
         self.folder, self.name, self._network = folder, name, network
         self.home = folder / "home"

@@ -98,7 +98,7 @@ class Network:
 
     # -------------------------------------------------------------------------------------------- life
 
-    def __enter__(self) -> "Network":
+    def __enter__(self) -> Network:
         self._home = _current()
         try:
             self._router = self._new()

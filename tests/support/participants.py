@@ -138,7 +138,7 @@ class ScriptedParticipant:
             if gid is None or item["gid"] == gid
         ]
 
-    async def __aenter__(self) -> "ScriptedParticipant":
+    async def __aenter__(self) -> ScriptedParticipant:
         await self.start()
         return self
 
@@ -199,7 +199,7 @@ class ScriptedParticipant:
                 await writer.drain()
                 if b"Connection: close" in answer:
                     return
-        except (asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError):
+        except asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError:
             pass  # the other end is gone, or the test has ended
         finally:
             writer.close()

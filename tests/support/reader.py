@@ -33,7 +33,7 @@ class Reader:
             "PYTHONPATH": str(ROOT),
         }
 
-    def __enter__(self) -> "Reader":
+    def __enter__(self) -> Reader:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -41,7 +41,7 @@ class Till:
         orders.seed(folder)
         self.managers = {name: service.manager(folder) for name, service in SERVICES.items()}
 
-    async def __aenter__(self) -> "Till":
+    async def __aenter__(self) -> Till:
         for manager in self.managers.values():
             await manager.open()
         return self

@@ -29,7 +29,7 @@ class Stalls:
         self._over = threading.Event()
         self._threads = [threading.Thread(target=self._watch, args=(each,)) for each in os.sched_getaffinity(0)]
 
-    def __enter__(self) -> "Stalls":
+    def __enter__(self) -> Stalls:
         for thread in self._threads:
             thread.start()
         return self

@@ -3,15 +3,13 @@
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, cast
-
-_T = TypeVar("_T")
+from typing import Any, cast
 
 TIMER_S = 0.001
 """uvloop counts whole milliseconds, so its timers may end this much too early."""
 
 
-def wait_until(holds: Callable[[], _T], what: str, *, within_s: float = 30.0) -> _T:
+def wait_until[T](holds: Callable[[], T], what: str, *, within_s: float = 30.0) -> T:
     """What `holds()` says once that is true; for tests without a loop. Fails, naming `what`, when it stays false."""
     deadline_s = time.monotonic() + within_s
     while not (value := holds()):
@@ -20,13 +18,13 @@ def wait_until(holds: Callable[[], _T], what: str, *, within_s: float = 30.0) ->
     return value
 
 
-async def eventually(
-    look: Callable[[], Awaitable[_T]] | Callable[[], _T],
+async def eventually[T](
+    look: Callable[[], Awaitable[T]] | Callable[[], T],
     what: str = "",
     *,
     within_s: float = 15.0,
     pause_s: float = 0.002,
-) -> _T:
+) -> T:
     """The first true value of `look`. Raises `TimeoutError`, naming `what`, when there is none in time."""
     try:
         async with asyncio.timeout(within_s):
@@ -34,7 +32,7 @@ async def eventually(
                 found = look()
                 value: Any = await found if isinstance(found, Awaitable) else found
                 if value:
-                    return cast("_T", value)
+                    return cast("T", value)
                 await asyncio.sleep(pause_s)
     except TimeoutError as error:
         raise TimeoutError(f"not within {within_s:g} s: {what or look}") from error

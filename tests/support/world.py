@@ -25,7 +25,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from outlast.cluster.http_client import ApiResponse, Unreachable
 from outlast.cluster.lab.checks import judge
@@ -37,8 +37,6 @@ from outlast.cluster.local.cluster import Leader, LocalCluster
 from outlast.coordinator.client import Client, ClientError
 from outlast.participants.shop import SERVICES
 from tests.support import waiting
-
-T = TypeVar("T")
 
 PATIENCE_S = 60.0
 """Until a test gives up on what must happen: far beyond what it takes, for machines that are busy with other things."""
@@ -58,7 +56,7 @@ _BAD_LINE = re.compile(
 )
 
 
-async def eventually(
+async def eventually[T](
     look: Callable[[], Awaitable[T | None]] | Callable[[], T | None], what: str, *, within_s: float = PATIENCE_S
 ) -> T:
     """The first true value of `look`, asked with the patience that processes need. Raises `TimeoutError`."""

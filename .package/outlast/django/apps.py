@@ -1,11 +1,15 @@
 """The app's configuration, which connects Outlast to `migrate` and to the system checks."""
 
-from typing import Any
+from typing import Any, Final
 
+import django
 from django.apps import AppConfig
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.db.backends.signals import connection_created
 from django.db.models.signals import pre_migrate
+
+_OLDEST_DJANGO: Final = (6, 1)
 
 
 class OutlastConfig(AppConfig):  # type: ignore[misc]  # Django has no type annotations
@@ -17,6 +21,10 @@ class OutlastConfig(AppConfig):  # type: ignore[misc]  # Django has no type anno
 
     def ready(self) -> None:
         """Register the checks and the signal receivers."""
+        if django.VERSION < _OLDEST_DJANGO:
+            raise ImproperlyConfigured(
+                f"outlast.django needs Django 6.1 or later, but {django.get_version()} is installed"
+            )
         from outlast.participants.django.checks import check_databases, check_deployment, check_setting
         from outlast.participants.django.tables import before_migrate
 

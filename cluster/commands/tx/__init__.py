@@ -159,7 +159,7 @@ async def submit(arguments: argparse.Namespace, caller: Caller) -> int:
         answer = await caller.anywhere(
             "POST", "/v1/transactions", body=body, headers=headers, within_s=wait_s + PATIENCE_S, try_s=wait_s
         )
-    except (NotConnected, Unverified):
+    except NotConnected, Unverified:
         raise
     except Unreachable as error:
         raise Unreachable(f"{error}; {again}") from error

@@ -151,7 +151,7 @@ async def _warn_of_unlisted_approvals(caller: Caller, only: str | None) -> None:
     try:
         answer = await caller.anywhere("GET", "/v1/participants", within_s=PATIENCE_S)
         rows = checked(answer, PARTICIPANTS, "a list of participants")["participants"]
-    except (Refusal, Unreachable):
+    except Refusal, Unreachable:
         complain("warning: could not check whether all participants are up, so the list may be incomplete", OK)
         return
     down = [row["name"] for row in rows if not row["reachable"] and row["owed"] and only in (None, row["name"])]

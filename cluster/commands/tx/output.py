@@ -93,7 +93,7 @@ def _clock(date: str) -> str:
     """Format a timestamp in local time, without the date if it is today."""
     try:
         at = str(datetime.fromisoformat(date).astimezone())[:19]
-    except (ValueError, OverflowError):  # not a timestamp, or the year 9999
+    except ValueError, OverflowError:  # not a timestamp, or the year 9999
         return date
     return at.removeprefix(f"{datetime.now():%Y-%m-%d }")  # noqa: DTZ005  # local time
 

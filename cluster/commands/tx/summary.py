@@ -129,7 +129,7 @@ async def summary(arguments: argparse.Namespace, caller: Caller) -> int:
 
 
 def _print(found: dict[str, Any]) -> None:
-    lines = [HEADS]
+    lines: list[tuple[str, ...]] = [HEADS]
     for group in found["groups"]:
         who = ", ".join(group["participants"]) or "-"
         times = [_told(group[name]) for name in ("decided_ms", "ended_ms", "ended_99_ms")]

@@ -86,7 +86,7 @@ class _Dies:
     def __init__(self, source: Postgres, moment: str) -> None:
         self._source, self._moment = source, moment
 
-    async def outlast_begin(self, gid: str, branch: str) -> "_DyingWork":
+    async def outlast_begin(self, gid: str, branch: str) -> _DyingWork:
         return _DyingWork(await self._source.outlast_begin(gid, branch), self._moment)
 
 
@@ -181,7 +181,7 @@ async def _pool(dsn: str) -> Any:
                 command_timeout=_COMMAND_S,
                 server_settings={"lock_timeout": "2000"},
             )
-        except (asyncpg.PostgresError, OSError, TimeoutError):
+        except asyncpg.PostgresError, OSError, TimeoutError:
             await asyncio.sleep(0.2)
 
 

@@ -32,9 +32,9 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Protocol, Self, TypeAlias
+from typing import Protocol, Self
 
-Name: TypeAlias = str
+type Name = str
 """The name of a process. A transaction has one role in each of its processes."""
 
 
@@ -127,7 +127,7 @@ class Restarted:
     branch: BranchPhase = BranchPhase.NOTHING
 
 
-Event: TypeAlias = Begin | Received | Prepared | TimedOut | Restarted
+type Event = Begin | Received | Prepared | TimedOut | Restarted
 
 # ------------------------------------------------------------------------------------------------ effects
 
@@ -184,8 +184,8 @@ class TellClient:
     committed: bool
 
 
-Effect: TypeAlias = Send | Force | SetTimer | PrepareBranch | CommitBranch | AbortBranch | TellClient
-Effects: TypeAlias = Sequence[Effect]
+type Effect = Send | Force | SetTimer | PrepareBranch | CommitBranch | AbortBranch | TellClient
+type Effects = Sequence[Effect]
 
 # ------------------------------------------------------------------------------------------------ roles
 
@@ -198,7 +198,7 @@ class Role(Protocol):
         ...
 
 
-Processes: TypeAlias = Mapping[Name, Role]
+type Processes = Mapping[Name, Role]
 """The initial roles of all processes in one transaction, starting with the first participant."""
 
 

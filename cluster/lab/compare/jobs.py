@@ -15,7 +15,7 @@ import sys
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from .cascade import Second, cascade
 from .faults import Fault
@@ -88,7 +88,7 @@ class Figures(NamedTuple):
     """For each protocol, pairs of network delay and client latency."""
 
 
-Tell: TypeAlias = Callable[[int, int], None]
+type Tell = Callable[[int, int], None]
 """A progress callback, which receives the number of finished runs and the total."""
 
 

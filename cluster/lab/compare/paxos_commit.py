@@ -22,7 +22,7 @@ Safety does not depend on timeouts, which only make a node start a higher ballot
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias
+from typing import Final
 
 from .automaton import (
     AbortBranch,
@@ -54,7 +54,7 @@ from .automaton import (
 NODES: Final = ("n1", "n2", "n3")
 """The nodes, which act as acceptors and leaders. Two of the three are a quorum."""
 
-Votes: TypeAlias = tuple[bool | None, ...]
+type Votes = tuple[bool | None, ...]
 """One value per Paxos instance, in participant order: True for prepared, False for aborted, or None for no value."""
 
 
@@ -135,7 +135,7 @@ class Participant:
     asker: Name | None = None
     """The leader that has asked for the vote."""
 
-    def step(self, event: Event) -> tuple["Participant", Effects]:
+    def step(self, event: Event) -> tuple[Participant, Effects]:
         """Returns the state after `event`, and the effects to perform."""
         match event:
             case Begin() if self.branch in (BranchPhase.COMMITTED, BranchPhase.ABORTED):
@@ -162,7 +162,7 @@ class Participant:
                 return back, self._ask() if branch is BranchPhase.PREPARED else []
         return self, []
 
-    def _prepared(self, *, yes: bool) -> tuple["Participant", Effects]:
+    def _prepared(self, *, yes: bool) -> tuple[Participant, Effects]:
         voted = replace(self, is_preparing=False, asker=None)
         if self.branch is BranchPhase.ABORTED:  # the abort came first
             return voted, [AbortBranch()] if yes else []
@@ -204,7 +204,7 @@ class Node:
     accepts: frozenset[tuple[Name, Votes]] = frozenset()
     """The votes that each acceptor has accepted in this ballot."""
 
-    def step(self, event: Event) -> tuple["Node", Effects]:
+    def step(self, event: Event) -> tuple[Node, Effects]:
         """Returns the state after `event`, and the effects to perform."""
         match event:
             case Received(sender, message) if self.decision is not None:
@@ -230,7 +230,7 @@ class Node:
 
     # ------------------------------------------------------------------------------------------------ votes
 
-    def _heard(self, sender: Name, *, yes: bool) -> tuple["Node", Effects]:
+    def _heard(self, sender: Name, *, yes: bool) -> tuple[Node, Effects]:
         """Handles a participant's vote, whether it is sent in ballot 0, in reply to this leader, or as a retry."""
         place = self.participants.index(sender)
         is_first = not any(vote is not None for vote in self.votes)
@@ -250,7 +250,7 @@ class Node:
             node, more = node.accept_votes()
         return node, [*effects, *more]
 
-    def accept_votes(self) -> tuple["Node", Effects]:
+    def accept_votes(self) -> tuple[Node, Effects]:
         """Accepts the participants' votes in ballot 0, in one write, once all have arrived or one is a refusal."""
         is_enough = None not in self.votes or False in self.votes
         accepted = Accepted(0, self.votes)
@@ -264,7 +264,7 @@ class Node:
 
     # ------------------------------------------------------------------------------------------------ acceptor
 
-    def _promise(self, sender: Name, ballot: int) -> tuple["Node", Effects]:
+    def _promise(self, sender: Name, ballot: int) -> tuple[Node, Effects]:
         node = replace(self, promised=ballot).follow()
         return node, [Force(Promise(ballot)), Send(sender, Phase1b(ballot, *self.has_accepted))]
 
@@ -275,19 +275,19 @@ class Node:
             return (None,) * len(self.participants), 0
         return self.accepted.votes, self.accepted.ballot
 
-    def _accept(self, sender: Name, accepted: Accepted) -> tuple["Node", Effects]:
+    def _accept(self, sender: Name, accepted: Accepted) -> tuple[Node, Effects]:
         answer = Send(sender, Phase2b(accepted.ballot, accepted.votes))
         if accepted == self.accepted:
             return self, [answer]
         return replace(self, promised=accepted.ballot, accepted=accepted).follow(), [Force(accepted), answer]
 
-    def follow(self) -> "Node":
+    def follow(self) -> Node:
         """Stops leading and waiting. If the other leader dies, the participants resend their votes."""
         return replace(self, ballot=None, promises=frozenset(), proposal=None, accepts=frozenset(), is_waiting=False)
 
     # ------------------------------------------------------------------------------------------------ leader
 
-    def take_over(self) -> tuple["Node", Effects]:
+    def take_over(self) -> tuple[Node, Effects]:
         """Starts a new ballot or, if this leader is waiting for votes, proposes *aborted* for the missing ones."""
         if self.ballot is not None and self.proposal is not None and None in self.proposal:
             return replace(self, proposal=tuple(vote or False for vote in self.proposal)).propose()
@@ -305,7 +305,7 @@ class Node:
     def _others(self) -> list[Name]:
         return [name for name in self.nodes if name != self.name]
 
-    def find(self) -> tuple["Node", Effects]:
+    def find(self) -> tuple[Node, Effects]:
         """Once a majority has promised, adopts the values that may have been chosen, and requests the missing votes."""
         if len(self.promises) < majority(self.nodes):
             return self, []
@@ -318,7 +318,7 @@ class Node:
         silent = [name for name, vote in zip(self.participants, found, strict=True) if vote is None]
         return leader, [*tell(silent, Prepare()), SetTimer(rounds=2)]
 
-    def propose(self) -> tuple["Node", Effects]:
+    def propose(self) -> tuple[Node, Effects]:
         """Sends the proposal once it is complete. Each ballot has only one proposal."""
         if self.ballot is None or self.proposal is None or None in self.proposal:
             return self, []
@@ -327,7 +327,7 @@ class Node:
         proposed = tell(self._others, Phase2a(self.ballot, self.proposal))
         return leader, [Force(accepted), *proposed, *effects, SetTimer(rounds=2)]
 
-    def count(self, sender: Name, votes: Votes) -> tuple["Node", Effects]:
+    def count(self, sender: Name, votes: Votes) -> tuple[Node, Effects]:
         """Records that an acceptor has accepted `votes` in this ballot, and decides if that settles the outcome."""
         leader = replace(self, accepts=self.accepts | {(sender, votes)})
         chosen = [leader.chosen(place) for place in range(len(self.participants))]
@@ -342,7 +342,7 @@ class Node:
                 return value
         return None
 
-    def learn(self, *, commit: bool) -> tuple["Node", Effects]:
+    def learn(self, *, commit: bool) -> tuple[Node, Effects]:
         """Adopts the decision, and announces it if this node leads.
 
         The decision needs no record, because a majority has stored the votes that determine it.
@@ -355,7 +355,7 @@ class Node:
 
     # ------------------------------------------------------------------------------------------------ after a crash
 
-    def _restarted(self, log: tuple[Record, ...]) -> tuple["Node", Effects]:
+    def _restarted(self, log: tuple[Record, ...]) -> tuple[Node, Effects]:
         """Recovers the acceptor's state, and waits for participants in doubt to ask.
 
         A leader cannot know how far its ballot had progressed, so it needs a new one to lead again.

@@ -167,7 +167,7 @@ class _WatchedLog(RaftLog):
 
     outlast: Outlast
 
-    def propose(self, command: bytes) -> "asyncio.Future[object]":
+    def propose(self, command: bytes) -> asyncio.Future[object]:
         """Append a command to the log."""
         sim = self.outlast.sim
         for entry in decode_command(command)[1]:

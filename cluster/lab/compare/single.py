@@ -69,7 +69,7 @@ class Coordinator:
     """The participants that have voted yes."""
     decision: bool | None = None
 
-    def step(self, event: Event) -> tuple["Coordinator", Effects]:
+    def step(self, event: Event) -> tuple[Coordinator, Effects]:
         """Returns the state after `event`, and the effects to perform."""
         match event:
             case Received(sender, Vote(yes)):
@@ -83,7 +83,7 @@ class Coordinator:
                 return replace(self, decision=decision), [TellClient(decision)]
         return self, []
 
-    def _voted(self, sender: Name) -> tuple["Coordinator", Effects]:
+    def _voted(self, sender: Name) -> tuple[Coordinator, Effects]:
         voted = replace(self, yes=self.yes | {sender})
         if len(voted.yes) == len(self.participants):
             return replace(voted, decision=True), [Force(Committed()), *self._told(commit=True)]
@@ -93,7 +93,7 @@ class Coordinator:
         others = [name for name in self.participants if name != sender]
         return voted, [*tell(others, Prepare()), SetTimer(rounds=1)]
 
-    def _abort(self) -> tuple["Coordinator", Effects]:
+    def _abort(self) -> tuple[Coordinator, Effects]:
         return replace(self, decision=False), self._told(commit=False)
 
     def _told(self, *, commit: bool) -> Effects:
@@ -107,7 +107,7 @@ class Participant:
     branch: BranchPhase = BranchPhase.NOTHING
     is_preparing: bool = False
 
-    def step(self, event: Event) -> tuple["Participant", Effects]:
+    def step(self, event: Event) -> tuple[Participant, Effects]:
         """Returns the state after `event`, and the effects to perform."""
         match event:
             case Begin() if self.branch in (BranchPhase.COMMITTED, BranchPhase.ABORTED):

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median, quantiles
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from .cascade import (
     BEFORE_S,
@@ -219,7 +219,7 @@ def text(rows: Sequence[Row], *, real: bool = False) -> str:
     return "\n\n".join("\n".join(lines) for part in parts if (lines := list(part)))
 
 
-Lines: TypeAlias = Sequence[Sequence[str]]
+type Lines = Sequence[Sequence[str]]
 """The rows of a table, of which the first two are its header. Empty if no run produced data for it."""
 
 

@@ -145,7 +145,7 @@ class Coordinator:
     heard: frozenset[Name] = frozenset()
     """The participants that have replied in this phase: with a yes vote, an ack, or that they are recovering too."""
 
-    def step(self, event: Event) -> tuple["Coordinator", Effects]:
+    def step(self, event: Event) -> tuple[Coordinator, Effects]:
         """Returns the state after `event`, and the effects to perform."""
         match event, self.phase:
             case Received(sender, Vote(yes)), Phase.INITIAL:
@@ -182,7 +182,7 @@ class Coordinator:
         """Whether every participant has replied in this phase."""
         return len(self.heard) == len(self.participants)
 
-    def _voted(self, sender: Name) -> tuple["Coordinator", Effects]:
+    def _voted(self, sender: Name) -> tuple[Coordinator, Effects]:
         voted = replace(self, heard=self.heard | {sender})
         if voted.has_all:
             asked = replace(voted, phase=Phase.PRE_COMMITTED, heard=frozenset())
@@ -193,7 +193,7 @@ class Coordinator:
         others = [name for name in self.participants if name != sender]
         return voted, [*tell(others, Prepare()), SetTimer(rounds=1)]
 
-    def decide(self, *, commit: bool) -> tuple["Coordinator", Effects]:
+    def decide(self, *, commit: bool) -> tuple[Coordinator, Effects]:
         """Decides the transaction, and announces the decision."""
         decided = replace(self, phase=Phase.COMMITTED if commit else Phase.ABORTED)
         return decided, _decision(self.participants, commit=commit)
@@ -219,7 +219,7 @@ class Participant:
     phases: frozenset[tuple[Name, Phase]] = frozenset()
     """The phases that other processes have reported since this participant was elected or restarted."""
 
-    def step(self, event: Event) -> tuple["Participant", Effects]:
+    def step(self, event: Event) -> tuple[Participant, Effects]:
         """Returns the state after `event`, and the effects to perform."""
         match event:
             case Begin() | Received(_, Prepare()):
@@ -253,14 +253,14 @@ class Participant:
 
     # ------------------------------------------------------------------------------------------------ voting
 
-    def _asked(self, event: Event) -> tuple["Participant", Effects]:
+    def _asked(self, event: Event) -> tuple[Participant, Effects]:
         if self.phase is Phase.INITIAL and not self.is_preparing:
             return replace(self, is_preparing=True), [PrepareBranch()]
         if isinstance(event, Begin):
             return self, [TellClient(DECIDED[self.phase])] if self.phase in DECIDED else []
         return self, [Send(COORDINATOR, Vote(yes=False))] if self.phase is Phase.ABORTED else []
 
-    def _prepared(self, *, yes: bool) -> tuple["Participant", Effects]:
+    def _prepared(self, *, yes: bool) -> tuple[Participant, Effects]:
         voted = replace(self, is_preparing=False)
         if self.phase is Phase.ABORTED:  # the abort came first
             return voted, [AbortBranch()] if yes else []
@@ -268,11 +268,11 @@ class Participant:
             return replace(voted, phase=Phase.UNCERTAIN), [Send(COORDINATOR, Vote(yes=True)), self._patience()]
         return replace(voted, phase=Phase.ABORTED), [Send(COORDINATOR, Vote(yes=False))]
 
-    def _unvoted_aborts(self) -> "Participant":
+    def _unvoted_aborts(self) -> Participant:
         """Aborts if this participant has not voted. It must do so before it reports its phase, which others rely on."""
         return replace(self, phase=Phase.ABORTED) if self.phase is Phase.INITIAL else self
 
-    def end(self, *, commit: bool) -> tuple["Participant", Effects]:
+    def end(self, *, commit: bool) -> tuple[Participant, Effects]:
         """Applies the decision."""
         ended = replace(self, phase=Phase.COMMITTED if commit else Phase.ABORTED, duty=Duty.NONE, phases=frozenset())
         if self.phase in DECIDED:
@@ -291,7 +291,7 @@ class Participant:
         """Sets the timeout after which the coordinator and all earlier participants in the list are presumed dead."""
         return SetTimer(rounds=3 * (1 + self.participants.index(self.name)))
 
-    def _timed_out(self) -> tuple["Participant", Effects]:
+    def _timed_out(self) -> tuple[Participant, Effects]:
         if self.phase is Phase.RECOVERING:
             return self, _ask_decision(self._others)
         if self.phase not in (Phase.UNCERTAIN, Phase.PRE_COMMITTED):
@@ -305,7 +305,7 @@ class Participant:
             case Duty.ACKS:  # whoever has not acknowledged is taken for dead
                 return self.decide(commit=True)
 
-    def _terminate(self) -> tuple["Participant", Effects]:
+    def _terminate(self) -> tuple[Participant, Effects]:
         """Applies the termination rules, once all live processes have reported their phases."""
         alive = {phase for _, phase in self.phases if phase is not Phase.RECOVERING}
         aim = rule(alive | {self.phase})
@@ -317,20 +317,20 @@ class Participant:
             return leader.decide(commit=True)
         return leader, [*tell(sorted(name for name, _ in uncertain), PreCommit()), SetTimer(rounds=1)]
 
-    def decide(self, *, commit: bool) -> tuple["Participant", Effects]:
+    def decide(self, *, commit: bool) -> tuple[Participant, Effects]:
         """Decides the transaction in the coordinator's place, and announces the decision."""
         ended, effects = self.end(commit=commit)
         return ended, _decision(self._others, effects, commit=commit)
 
     # ------------------------------------------------------------------------------------------------ after a crash
 
-    def _restarted(self, log: tuple[Record, ...], branch: BranchPhase) -> tuple["Participant", Effects]:
+    def _restarted(self, log: tuple[Record, ...], branch: BranchPhase) -> tuple[Participant, Effects]:
         if branch is BranchPhase.PREPARED:
             back = replace(self, phase=Phase.RECOVERING)
             return back.end(commit=True) if Committed() in log else (back, _ask_decision(self._others))
         return replace(self, phase=Phase.COMMITTED if branch is BranchPhase.COMMITTED else Phase.ABORTED), []
 
-    def _told(self, sender: Name, phase: Phase) -> tuple["Participant", Effects]:
+    def _told(self, sender: Name, phase: Phase) -> tuple[Participant, Effects]:
         told = replace(self, phases=self.phases | {(sender, phase)})
         if self.duty is Duty.PHASES:
             return told, []

@@ -22,7 +22,7 @@ PARTICIPANTS: Final[dict[str, dict[str, str]]] = {
 }
 """For each choice of `--participants`, the kind of server that each service uses. Unlisted services use SQLite."""
 
-_KINDS: Final[dict[str, type[PostgresServer] | type[MariaDbServer]]] = {
+_KINDS: Final[dict[str, type[PostgresServer | MariaDbServer]]] = {
     "postgres": PostgresServer,
     "mariadb": MariaDbServer,
 }
@@ -53,7 +53,7 @@ class Databases:
         """The servers' display names."""
         return [server.name for server in self.servers.values()]
 
-    async def __aenter__(self) -> "Databases":
+    async def __aenter__(self) -> Databases:
         async with AsyncExitStack() as stack:
             for server in self.servers.values():
                 # The data is deleted with the directory, so no clean shutdown is needed, and a kill never hangs.

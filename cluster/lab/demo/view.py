@@ -61,7 +61,7 @@ class View:
     def __init__(self) -> None:
         self._began_s = time.monotonic()
 
-    def __enter__(self) -> "View":
+    def __enter__(self) -> View:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -119,7 +119,7 @@ class LiveView(View):
         self._events: list[tuple[float, str]] = []
         self._picture = Picture()
 
-    def __enter__(self) -> "LiveView":
+    def __enter__(self) -> LiveView:
         self._live.__enter__()
         return self
 

@@ -3,7 +3,7 @@
 import asyncio
 import random
 from collections.abc import Callable, Collection, Coroutine, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from outlast.coordinator.config import Peer
 
@@ -20,9 +20,6 @@ from .transport import Transports, VirtualTransport
 API_PORT: Final = 8000
 """The port of every node and participant. They can share it because each has its own machine."""
 PARTICIPANT_PORT: Final = 9000
-
-_Result = TypeVar("_Result")
-_Log = TypeVar("_Log", bound=RaftLog)
 
 
 class VirtualCluster:
@@ -46,7 +43,7 @@ class VirtualCluster:
         self.net.add(machine)
         return machine
 
-    def perform(self, work: Coroutine[Any, Any, _Result]) -> _Result:
+    def perform[Result](self, work: Coroutine[Any, Any, Result]) -> Result:
         """Runs until `work` is done, then ends the simulation. Raises `RuntimeError` for unhandled exceptions."""
         with libraries_live_in(self.loop, self.seed):
             try:
@@ -68,7 +65,7 @@ class VirtualCluster:
             self.on(name, work)
         return life
 
-    def on(self, name: str, work: Coroutine[Any, Any, _Result]) -> "asyncio.Task[_Result]":
+    def on[Result](self, name: str, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         """Runs `work` in the process that is running on this machine."""
         life = self.machines[name].life
         assert life is not None, f"nothing runs on {name}"
@@ -91,7 +88,7 @@ class VirtualCluster:
             Peer(id=name, api=f"{address}:{API_PORT}", raft=f"{address}:7000") for name, address in addresses.items()
         )
 
-    def raft_log(
+    def raft_log[Log: RaftLog](
         self,
         node: str,
         nodes: Collection[str],
@@ -99,10 +96,10 @@ class VirtualCluster:
         writer_loop: Callable[[], WriterLoop],
         journal_settings: JournalSettings,
         *,
-        log_type: type[_Log],
+        log_type: type[Log],
         journal_type: Callable[..., RaftJournal] = RaftJournal,
         **more: Any,
-    ) -> _Log:
+    ) -> Log:
         """Creates the log of `node` on its disk. Call it within the node's life. `more` is passed to `log_type`."""
 
         def journal() -> RaftJournal:

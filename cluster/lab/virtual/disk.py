@@ -76,7 +76,7 @@ class _Inode:
 
 
 class SimulatedFile:
-    def __init__(self, disk: "SimulatedDisk", name: str, inode: _Inode) -> None:
+    def __init__(self, disk: SimulatedDisk, name: str, inode: _Inode) -> None:
         self._disk = disk
         self._life = disk.life
         self._name = name
@@ -210,7 +210,7 @@ class SimulatedDisk:
         del self._names[name]
         self._platter.pop(name, None)
 
-    def copy(self) -> "SimulatedDisk":
+    def copy(self) -> SimulatedDisk:
         """Returns a new, unused disk with the same files."""
         other = SimulatedDisk(random.Random(self.rng.random()), where=self._where)
         for name in self._names:

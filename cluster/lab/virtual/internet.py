@@ -94,7 +94,7 @@ class Tcp:
         self._ports = 40_000
         net.on_change.append(self._changed)
 
-    async def connect(self, address: str, port: int) -> "End":
+    async def connect(self, address: str, port: int) -> End:
         """Opens a connection, and returns its local end.
 
         Raises `ConnectionRefusedError` if no process listens, and waits indefinitely while the host is unreachable.
@@ -123,7 +123,7 @@ class Tcp:
         self.loop.call_soon(accept, context=listener[0].context.copy())
         return near_end
 
-    def listen(self, factory: Callable[[], Any], address: str, port: int) -> "Server":
+    def listen(self, factory: Callable[[], Any], address: str, port: int) -> Server:
         life = LIFE.get()
         assert life is not None, "only a simulated machine can listen"
         if port == 0:
@@ -188,7 +188,7 @@ class Connection:
 class End(asyncio.Transport):
     """One end of a connection, as an asyncio transport."""
 
-    peer: "End"
+    peer: End
 
     def __init__(self, connection: Connection, life: Life, name: tuple[str, int], peer_name: tuple[str, int]) -> None:
         super().__init__({"sockname": name, "peername": peer_name})
@@ -360,6 +360,12 @@ class Server(asyncio.AbstractServer):
         """Does nothing, because the server accepts connections from the start."""
 
     async def serve_forever(self) -> None:
+        raise NotImplementedError
+
+    def close_clients(self) -> None:
+        raise NotImplementedError
+
+    def abort_clients(self) -> None:
         raise NotImplementedError
 
 

@@ -36,7 +36,7 @@ class Life:
 
     __slots__ = ("alive", "context", "machine", "stops", "tasks")
 
-    def __init__(self, machine: "Machine") -> None:
+    def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self.alive = True
         self.stops = False
@@ -60,7 +60,7 @@ NOBODY: Final = contextvars.Context()
 class Machine:
     """A computer that runs one process. It is also that process's `Clock`, which can drift and be set."""
 
-    def __init__(self, loop: "SimLoop", name: str, address: str) -> None:
+    def __init__(self, loop: SimLoop, name: str, address: str) -> None:
         self.loop = loop
         self.name = name
         self.address = address
@@ -128,7 +128,7 @@ class _Future(asyncio.Future[Any]):
 
     __slots__ = ("life", "number")
 
-    def __init__(self, loop: "SimLoop") -> None:
+    def __init__(self, loop: SimLoop) -> None:
         super().__init__(loop=loop)
         self.number = loop.next_number()
         self.life = LIFE.get()
@@ -140,7 +140,7 @@ class _Future(asyncio.Future[Any]):
 class _Task(asyncio.Task[Any]):
     __slots__ = ("number",)
 
-    def __init__(self, coroutine: Any, *, loop: "SimLoop", **how: Any) -> None:
+    def __init__(self, coroutine: Any, *, loop: SimLoop, **how: Any) -> None:
         self.number = loop.next_number()
         self._log_destroy_pending = False
         super().__init__(coroutine, loop=loop, **how)
@@ -168,7 +168,7 @@ class SimLoop(asyncio.BaseEventLoop):
         self._numbers = 0
         self._heap: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._order = 0
-        self.set_task_factory(self._make_task)  # type: ignore[arg-type]
+        self.set_task_factory(self._make_task)
         self.set_exception_handler(self._note_error)
         self._tasks: list[asyncio.Task[Any]] = []
 
@@ -323,9 +323,9 @@ class SimLoop(asyncio.BaseEventLoop):
         self._heap.clear()
         tasks = [*self._tasks, *[task for life in self.lives for task in life.tasks]]
         for task in tasks:
-            if not task.done():
+            if not task.done() and (coroutine := task.get_coro()) is not None:
                 with contextlib.suppress(BaseException):  # whatever a coroutine says at its end, nobody is there
-                    task.get_coro().close()
+                    coroutine.close()
         self._tasks.clear()
         self.lives.clear()
         self.close()

@@ -111,7 +111,7 @@ class Transports:
 
     # Connections.
 
-    def attach(self, end: "VirtualTransport") -> None:
+    def attach(self, end: VirtualTransport) -> None:
         self.ends[end.node] = end
         for other in sorted(self.ends):
             if other != end.node:

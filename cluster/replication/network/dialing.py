@@ -10,7 +10,7 @@ import ipaddress
 import socket
 import ssl
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 
@@ -19,8 +19,6 @@ NEXT_ADDRESS_S: Final = 0.25
 
 LOOKUP_S: Final = 0.05
 """How long to wait for a DNS lookup before falling back on the remembered addresses."""
-
-_Protocol = TypeVar("_Protocol", bound=asyncio.BaseProtocol)
 
 
 class ServerAddress:
@@ -40,9 +38,9 @@ class ServerAddress:
         self._lookup: asyncio.Task[None] | None = None
         """The running DNS lookup. It is never cancelled, because it takes seconds if the first DNS server is down."""
 
-    async def connect(
-        self, protocol: Callable[[], _Protocol], *, tls: ssl.SSLContext | None = None, called: str | None = None
-    ) -> tuple[asyncio.Transport, _Protocol]:
+    async def connect[Protocol: asyncio.BaseProtocol](
+        self, protocol: Callable[[], Protocol], *, tls: ssl.SSLContext | None = None, called: str | None = None
+    ) -> tuple[asyncio.Transport, Protocol]:
         """Connect, as the event loop's `create_connection` does.
 
         called: the name that the certificate must contain, if it differs from the host.

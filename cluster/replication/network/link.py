@@ -66,19 +66,19 @@ class LinkCallbacks(Protocol):
         """The peers that the other end may be, according to its certificate; without TLS, all."""
         ...
 
-    def admit(self, link: "Link", *, accepted: bool) -> bool:
+    def admit(self, link: Link, *, accepted: bool) -> bool:
         """Register a connection that is starting its handshake. Returns False if too many are unauthenticated."""
         ...
 
-    def joined(self, link: "Link") -> None:
+    def joined(self, link: Link) -> None:
         """The other end has proved that it is `link.peer`."""
         ...
 
-    def left(self, link: "Link") -> None:
+    def left(self, link: Link) -> None:
         """A connection has ended."""
         ...
 
-    def received(self, link: "Link", body: bytes | bytearray) -> None:
+    def received(self, link: Link, body: bytes | bytearray) -> None:
         """Handle a frame from an authenticated peer. Raises `BadFrame`."""
         ...
 

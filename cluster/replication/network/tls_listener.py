@@ -99,7 +99,7 @@ class TlsListener:
         loop = asyncio.get_running_loop()
         try:
             connection, _ = listener.accept()
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+        except BlockingIOError, InterruptedError, ConnectionAbortedError:
             return  # the client has gone
         except OSError as error:
             _log.error("cannot accept connections: %s", error)

@@ -331,7 +331,7 @@ def newest_readable(snapshots: Snapshots, first_index: int, restore: Restore) ->
             search.found = snapshot, restore(pieces)
         except NeedsNewer as error:
             raise NeedsNewer(f"{snapshots.where(index)}: {error}") from error
-        except (CannotStart, PermissionError):
+        except CannotStart, PermissionError:
             raise  # the snapshot is intact
         except Exception as error:  # noqa: BLE001 - whatever the cause, an older snapshot may still be usable
             _log.error("a snapshot cannot be used: %s", error)

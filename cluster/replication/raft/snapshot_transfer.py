@@ -262,7 +262,7 @@ class CatchUp:
             snapshot = self._snapshots.finish_incoming(file)
             try:
                 return snapshot, self._owner.decode(self._snapshots.read(snapshot.index)[1])
-            except (NeedsNewer, OSError):
+            except NeedsNewer, OSError:
                 raise
             except Exception as error:
                 # Stopping would not help, because the node would receive the same snapshot again. If it keeps running,

@@ -113,7 +113,7 @@ class Incarnation(NamedTuple):
     nonce: bytes
     """The nonce with which the node joined; empty if unknown."""
 
-    def is_over(self, latest: "Incarnation | None") -> bool:
+    def is_over(self, latest: Incarnation | None) -> bool:
         """Whether `latest`, the node's latest known incarnation, has superseded this one."""
         return latest is not None and latest.nonce != self.nonce and latest.since > self.since
 

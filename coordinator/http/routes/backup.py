@@ -16,7 +16,7 @@ import logging
 import uuid
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from aiohttp import web
 
@@ -277,23 +277,20 @@ class BackupRoutes(RouteGroup):
         self._discarding.add(task)
         task.add_done_callback(self._discarded)
 
-    def _discarded(self, task: "asyncio.Future[Applied]") -> None:
+    def _discarded(self, task: asyncio.Future[Applied]) -> None:
         self._discarding.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             _log.info("an unfinished restore will be discarded later: %s", error)
 
 
-_T = TypeVar("_T")
-
-
-def _checked(step: Callable[..., _T], *arguments: bytes) -> _T:
+def _checked[T](step: Callable[..., T], *arguments: bytes) -> T:
     try:
         return step(*arguments)
     except CopyBroken as error:
         raise Unprocessable(f"{error}; nothing was done", code="broken_copy") from error
 
 
-async def _staged(piece: "asyncio.Future[Applied]") -> None:
+async def _staged(piece: asyncio.Future[Applied]) -> None:
     try:
         applied = await piece
     except OutcomeUnknown as error:

@@ -105,7 +105,7 @@ class Flows(RouteGroup):
             return [_read(participant.name, row) for row in body["events"]]
         except NoAnswer as error:
             return [] if error.status in NO_SUCH_CALL else str(error)  # the participant does not support events
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             return "GET /events returned an unexpected response"
 
     async def _sent(self, key: str, left: _Left) -> tuple[list[_Event], bool]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from outlast.cluster.replication.clock import Clock
 from outlast.cluster.replication.log import ReplicatedLog
@@ -22,8 +22,6 @@ from ..exchange import Request
 from ..parsing.requests import json_object
 from ..permissions import require_participants
 from ..relay import Relay
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +59,7 @@ class RouteGroup:
         self._databases = parts.databases
         self._relay = parts.relay
 
-    async def _read(self, request: Request, checked: Callable[[dict[str, Any]], _T]) -> _T:
+    async def _read[T](self, request: Request, checked: Callable[[dict[str, Any]], T]) -> T:
         """Parse the body as a JSON object and pass it to `checked`. Raises `BadRequest` and the errors of `checked`."""
         return await aside(len(request.body), lambda: checked(json_object(request.body)))
 

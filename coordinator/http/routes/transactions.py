@@ -224,7 +224,7 @@ class Transactions(RouteGroup):
 
         try:
             return await self._relay.run(request, here, extra=lambda: _patience(wait_s), wait_s=wait_s)
-        except (NoLeader, OutcomeUnknown):
+        except NoLeader, OutcomeUnknown:
             if (past := self._ledger.from_past(gid)) is not None:
                 self._require_access(request, gid)
                 return self._transaction(past, waiting=True)

@@ -310,7 +310,7 @@ class Channel:
         for queue in self.queues.values():
             queue.stop_timer()
 
-    def transferred(self) -> "Channel":
+    def transferred(self) -> Channel:
         """Move all messages to a new channel, to be sent again. Answers to this channel's requests are then ignored."""
         self.stop_timers()
         fresh = Channel(
@@ -382,7 +382,7 @@ class ParticipantStatus:
         return cause_of(self.trouble)
 
     @staticmethod
-    def of(channels: "list[Channel]") -> "ParticipantStatus":
+    def of(channels: list[Channel]) -> ParticipantStatus:
         """The condition of a participant with these channels, of which there is at least one."""
         worst = min(channels, key=lambda channel: inf if channel.down_since is None else channel.down_since)
         return ParticipantStatus(

@@ -121,7 +121,7 @@ class ParticipantRequests:
             items = _as_many(batch, batch_from_bytes(content_type, raw))
         except Malformed as error:
             raise Garbled(f"the response to a batch is invalid: {error}") from error
-        return list(map(self._read_item, batch, items))
+        return list(map(self._read_item, batch, items, strict=True))
 
     async def is_up(self, participant: Participant) -> bool:
         """Whether the participant responds to a request that has no effect. An error status counts too."""

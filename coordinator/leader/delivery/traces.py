@@ -17,7 +17,7 @@ class Traces(dict[str, tuple[str, str | None]]):
     Each value is a `traceparent` and its `tracestate`.
     """
 
-    def begin(self, gid: str, beginning: "asyncio.Future[Applied]") -> None:
+    def begin(self, gid: str, beginning: asyncio.Future[Applied]) -> None:
         """Attach the current request's trace to a new transaction, and drop it again if `beginning` fails."""
         context = traceparent()
         if context is not None:
@@ -35,5 +35,5 @@ class Traces(dict[str, tuple[str, str | None]]):
         self.setdefault(gid, (context, tracestate()))
 
 
-def _has_begun(done: "asyncio.Future[Applied]") -> bool:
+def _has_begun(done: asyncio.Future[Applied]) -> bool:
     return not done.cancelled() and done.exception() is None and done.result().verdict is Verdict.APPLIED

@@ -15,7 +15,7 @@ from tests.support.world import Told, eventually
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
 
-async def all_but_one_vote(world: ShopWorld) -> tuple["asyncio.Task[Told]", str, Hold]:
+async def all_but_one_vote(world: ShopWorld) -> tuple[asyncio.Task[Told], str, Hold]:
     """A checkout, its gid, and what holds its last vote."""
     await world.settled()
     hold = world.proxies["orders"].hold(is_prepare)

@@ -114,7 +114,7 @@ class Load:
                 self.told.steps[step.gid] = None
                 if isinstance(await self.ask(session, Undo(gid=step.gid, branch="inventory")), Acked):
                     self.told.steps[step.gid] = False
-        except (aiohttp.ClientError, OSError, Malformed):
+        except aiohttp.ClientError, OSError, Malformed:
             return False
         return True
 
@@ -131,7 +131,7 @@ class Load:
             request = self.reserve(sku)
             try:
                 vote = await self.send(session, request)
-            except (aiohttp.ClientError, OSError, Malformed):
+            except aiohttp.ClientError, OSError, Malformed:
                 return  # it was killed: what it did not say does not count
             if isinstance(vote, Refused):
                 told.refused[vote.reason] += 1
@@ -145,7 +145,7 @@ class Load:
                 told.perhaps[vote.gid] = told.prepared.pop(vote.gid)
                 try:
                     answer = await self.send(session, Commit(gid=vote.gid, branch="inventory"))
-                except (aiohttp.ClientError, OSError, Malformed):
+                except aiohttp.ClientError, OSError, Malformed:
                     return
                 assert isinstance(answer, Acked)
                 told.committed[vote.gid] = told.perhaps.pop(vote.gid)

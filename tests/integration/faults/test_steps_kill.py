@@ -63,7 +63,7 @@ class Participant:
                         session.post(f"{self.url}/{call_of(message)}", json=body) as response,
                     ):
                         answer = answer_from_wire(message, response.status, await response.json())
-                except (aiohttp.ClientError, OSError):
+                except aiohttp.ClientError, OSError:
                     assert await self.process.wait() == -signal.SIGKILL
                     await self.start()
                     continue

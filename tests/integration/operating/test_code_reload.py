@@ -32,7 +32,7 @@ print("loaded", json.dumps([{version}, os.getpid(), helper.pid]), flush=True)
 def is_running(pid):
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

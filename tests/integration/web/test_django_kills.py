@@ -82,7 +82,7 @@ class Customer:
                 self.sent.set()
                 with connection.getresponse() as response:
                     return response.status
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
 
     def wait_for_request(self):

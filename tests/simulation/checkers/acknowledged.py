@@ -35,17 +35,17 @@ class Acknowledged(Checker):
         elif not self._floor:
             self.complain(f"{client} was told that {gid} is forgotten, and nothing ever was")
 
-    def anew(self, world: "World", copy: "Ledger") -> None:
+    def anew(self, world: World, copy: Ledger) -> None:
         self._told = {gid: client for gid, client in self._told.items() if copy.get(gid) is not None}
         self._floor = True
 
-    def applied(self, node: str, result: "Applied") -> None:
+    def applied(self, node: str, result: Applied) -> None:
         entry = result.entry
         if isinstance(entry, Begun | Opened) and result.verdict.name == "APPLIED" and entry.key is not None:
             self._keys.setdefault(entry.key, entry.gid)
         self._floor = self._floor or isinstance(entry, Forgotten)
 
-    def at_rest(self, world: "World") -> None:
+    def at_rest(self, world: World) -> None:
         for name, node in sorted(world.nodes.items()):
             for gid, client in self._told.items():
                 if node.ledger.get(gid) is None and node.ledger.knowledge(gid).name != "FORGOTTEN":

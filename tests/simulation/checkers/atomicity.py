@@ -24,12 +24,12 @@ class Atomicity(Checker):
     def saw(self, gid: str, outcome: str, where: str) -> None:
         self._outcomes.setdefault(gid, outcome)
 
-    def anew(self, world: "World", copy: "Ledger") -> None:
+    def anew(self, world: World, copy: Ledger) -> None:
         self._outcomes = {
             gid: outcome for gid, outcome in self._outcomes.items() if witnessed(world, copy, gid, outcome)
         }
 
-    def applied(self, node: str, result: "Applied") -> None:
+    def applied(self, node: str, result: Applied) -> None:
         txn = result.txn
         if txn is not None and txn.branches and result.verdict.name == "APPLIED" and txn.protocol != SAGA:
             if len(txn.branches) > len(self._branches.get(txn.gid, ())):  # an application enlists one after the other
@@ -38,7 +38,7 @@ class Atomicity(Checker):
                 if branch.vote is not None and branch.vote.value == "read_only":
                     self._read_only.setdefault(txn.gid, set()).add(branch.name)
 
-    def at_rest(self, world: "World") -> None:
+    def at_rest(self, world: World) -> None:
         marks: dict[str, set[str]] = {}
         for name, store in world.stores.items():
             for key in store.disk["marks"]:

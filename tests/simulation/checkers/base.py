@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _NEVER = (State.ABORTED, StepState.UNDONE, StepState.REFUSED)
 
 
-def witnessed(world: "World", copy: "Ledger", gid: str, outcome: str) -> bool:
+def witnessed(world: World, copy: Ledger, gid: str, outcome: str) -> bool:
     """Whether this outcome outlasts the cluster: the copy holds it, or a participant has carried it out.
 
     Others may be decided anew, for nobody is left who knows of them: what a client was told is no evidence.
@@ -62,7 +62,7 @@ class Checker:
 
     # The ledger.
 
-    def applied(self, node: str, result: "Applied") -> None:
+    def applied(self, node: str, result: Applied) -> None:
         """An entry changed the ledger of a node, or did not."""
 
     def restored(self, node: str, ledger: Any) -> None:
@@ -87,25 +87,25 @@ class Checker:
 
     # Participants.
 
-    def bank_changed(self, bank: "Bank") -> None:
+    def bank_changed(self, bank: Bank) -> None:
         """A bank has handled messages."""
 
     # The world.
 
-    def anew(self, world: "World", copy: "Ledger") -> None:
+    def anew(self, world: World, copy: Ledger) -> None:
         """The cluster is lost, and begins again as the next generation, with what is in `copy`."""
 
-    def starts(self, world: "World") -> None:
+    def starts(self, world: World) -> None:
         """A world begins."""
 
-    def injected(self, fault: "Fault", who: str, missed: "Miss | None") -> None:
+    def injected(self, fault: Fault, who: str, missed: Miss | None) -> None:
         """A fault has hit `who`, or has missed them."""
 
-    def struck(self, disaster: "Disaster", missed: "Miss | None") -> None:
+    def struck(self, disaster: Disaster, missed: Miss | None) -> None:
         """All nodes are lost, or were to be and are not."""
 
-    def look(self, world: "World") -> None:
+    def look(self, world: World) -> None:
         """Some time has passed."""
 
-    def at_rest(self, world: "World") -> None:
+    def at_rest(self, world: World) -> None:
         """All is healed, and everything has come to its end."""

@@ -31,7 +31,7 @@ class Comeback(Checker):
     def _between(self, from_s: float, to_s: float) -> int:
         return sum(from_s < at_s <= to_s for at_s in self._served)
 
-    def look(self, world: "World") -> None:
+    def look(self, world: World) -> None:
         strain = world.plan.strain
         if strain is None:
             return

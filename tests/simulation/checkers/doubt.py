@@ -22,7 +22,7 @@ class Doubt(Checker):
         self._calm_since: dict[str, float] = {}
         """Since when the majority has been well, and each bank with it."""
 
-    def look(self, world: "World") -> None:
+    def look(self, world: World) -> None:
         for bank in world.stores:
             if not world.is_calm(bank):
                 self._calm_since.pop(bank, None)

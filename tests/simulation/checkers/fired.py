@@ -13,22 +13,22 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 
-def _nobody(world: "World", fault: Fault, who: str) -> bool:
+def _nobody(world: World, fault: Fault, who: str) -> bool:
     group = BANKS if who in BANKS else (*world.names, *BANKS) if who == "all" else world.names
     return all(world.machines[name].life is None for name in group)
 
 
-def _died_before(world: "World", fault: Fault, who: str) -> bool:
+def _died_before(world: World, fault: Fault, who: str) -> bool:
     machine = world.machines[who]
     return machine.life is None or machine.began_s > world.injector.start_s + fault.at_s
 
 
-def _stops(world: "World", fault: Fault, who: str) -> bool:
+def _stops(world: World, fault: Fault, who: str) -> bool:
     life = world.machines[who].life
     return life is not None and life.stops
 
 
-_EXCUSES: Mapping[Miss, Callable[["World", Fault, str], bool]] = {
+_EXCUSES: Mapping[Miss, Callable[[World, Fault, str], bool]] = {
     Miss.NOBODY: _nobody,
     Miss.NO_CLUSTER: lambda world, _fault, _who: world.is_down,
     Miss.NO_LEADER: lambda world, _fault, _who: world.leader() is None,
@@ -48,7 +48,7 @@ class Fired(Checker):
         self._world: World | None = None
         self._told: list[Fault | Disaster] = []
 
-    def starts(self, world: "World") -> None:
+    def starts(self, world: World) -> None:
         self._world = world
 
     def injected(self, fault: Fault, who: str, missed: Miss | None) -> None:
@@ -68,7 +68,7 @@ class Fired(Checker):
         if not excused:
             self.complain(f"{disaster}: it has not come, and for no good reason")
 
-    def at_rest(self, world: "World") -> None:
+    def at_rest(self, world: World) -> None:
         due: list[Fault | Disaster] = [
             *world.plan.faults,
             *([world.plan.disaster] if world.plan.disaster is not None else []),

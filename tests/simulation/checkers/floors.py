@@ -31,13 +31,13 @@ class FloorsHold(Checker):
         self._told_from = 0
         """The least floor that can come from the cluster that is there now: one that is lost knew nothing better."""
 
-    def anew(self, world: "World", copy: "Ledger") -> None:
+    def anew(self, world: World, copy: Ledger) -> None:
         # Whatever became of it later: what the copy holds unfinished is so again, as it was.
         self._open = {number for number, txn in copy.unfinished.items() if txn.protocol != SAGA}
         self._closed -= self._open
         self._told_from = first_of(copy.epoch + EPOCH_MARGIN)
 
-    def applied(self, node: str, result: "Applied") -> None:
+    def applied(self, node: str, result: Applied) -> None:
         txn, entry = result.txn, result.entry
         if isinstance(entry, Reconciled) and entry.decision is None and result.verdict is Verdict.APPLIED:
             gone = Gid.parse(entry.gid)
@@ -53,7 +53,7 @@ class FloorsHold(Checker):
         else:
             self._open.add(parsed.number)
 
-    def bank_changed(self, bank: "Bank") -> None:
+    def bank_changed(self, bank: Bank) -> None:
         for horizon in bank.tables["horizons"].values():
             if horizon.floor == self._heard.get(bank.name):
                 continue

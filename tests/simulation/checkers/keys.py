@@ -30,7 +30,7 @@ class Keys(Checker):
         self._forgetting = False
         self._told: dict[str, tuple[str, Any]] = {}
 
-    def applied(self, node: str, result: "Applied") -> None:
+    def applied(self, node: str, result: Applied) -> None:
         entry = result.entry
         if isinstance(entry, Forgotten):
             self._forgetting = True
@@ -51,7 +51,7 @@ class Keys(Checker):
         if len(begun) > 1 and not self._forgetting:
             self.complain(f"{entry.key} names {begun}")
 
-    def anew(self, world: "World", copy: "Ledger") -> None:
+    def anew(self, world: World, copy: Ledger) -> None:
         self._forget(lambda gid: copy.get(gid) is not None)
 
     def _forget(self, kept: Callable[[str], bool]) -> None:

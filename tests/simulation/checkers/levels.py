@@ -18,10 +18,10 @@ class Levels(Checker):
         super().__init__()
         self._understands: dict[str, int] = {}
 
-    def starts(self, world: "World") -> None:
+    def starts(self, world: World) -> None:
         self._understands = world.understands  # which changes with every upgrade
 
-    def applied(self, node: str, result: "Applied") -> None:
+    def applied(self, node: str, result: Applied) -> None:
         if result.verdict.name != "APPLIED":
             return
         entry = result.entry

@@ -23,14 +23,14 @@ class Locks(Checker):
         self._lost: int = -1
         """Epochs up to this one are of a cluster that was lost: applications may prepare what nobody knows of."""
 
-    def anew(self, world: "World", copy: "Ledger") -> None:
+    def anew(self, world: World, copy: Ledger) -> None:
         self._lost = copy.epoch + EPOCH_MARGIN
 
-    def applied(self, node: str, result: "Applied") -> None:
+    def applied(self, node: str, result: Applied) -> None:
         if result.txn is not None and result.txn.ended_at is not None:
             self._ended.add(result.txn.gid)
 
-    def bank_changed(self, bank: "Bank") -> None:
+    def bank_changed(self, bank: Bank) -> None:
         for account, key in bank.tables["locks"].items():
             branch = bank.tables["branches"].get(key)
             if branch is None or branch.state is not State.PREPARED:
@@ -42,7 +42,7 @@ class Locks(Checker):
         parsed = Gid.parse(gid)
         return parsed is not None and parsed.epoch <= self._lost
 
-    def at_rest(self, world: "World") -> None:
+    def at_rest(self, world: World) -> None:
         for name, store in sorted(world.stores.items()):
             for account, key in store.disk["locks"].items():
                 self.complain(f"{account} of {name} is locked by {key.gid} at rest")

@@ -21,14 +21,14 @@ class Outcomes(Checker):
         if known[0] != outcome:
             self.complain(f"{gid} was {known[0]} ({known[1]}), and is {outcome} ({where})")
 
-    def anew(self, world: "World", copy: "Ledger") -> None:
+    def anew(self, world: World, copy: Ledger) -> None:
         self._compare(copy, "in the copy")
         self.first = {gid: seen for gid, seen in self.first.items() if witnessed(world, copy, gid, seen[0])}
 
-    def restored(self, node: str, ledger: "Ledger") -> None:
+    def restored(self, node: str, ledger: Ledger) -> None:
         self._compare(ledger, f"in a snapshot on {node}")
 
-    def _compare(self, ledger: "Ledger", where: str) -> None:
+    def _compare(self, ledger: Ledger, where: str) -> None:
         for gid, (outcome, before) in self.first.items():
             txn = ledger.get(gid)
             if txn is not None and txn.decision is not None:

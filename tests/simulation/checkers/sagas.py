@@ -40,12 +40,12 @@ class _OfSagas(Checker):
         self._lost: dict[str, Transaction] = {}
         """Those that a copy has lacked, as they were before."""
 
-    def anew(self, world: "World", copy: "Ledger") -> None:
+    def anew(self, world: World, copy: Ledger) -> None:
         kept = {gid: txn for gid in self._sagas if (txn := copy.get(gid)) is not None}
         self._lost |= {gid: txn for gid, txn in self._sagas.items() if gid not in kept}
         self._sagas = kept
 
-    def applied(self, node: str, result: "Applied") -> None:
+    def applied(self, node: str, result: Applied) -> None:
         txn, entry = result.txn, result.entry
         has_left = isinstance(entry, Reconciled) and txn is None and result.verdict is Verdict.APPLIED
         if has_left and entry.gid in self._sagas:
@@ -55,7 +55,7 @@ class _OfSagas(Checker):
             if known is None or known.ended_at is None:
                 self._sagas[txn.gid] = txn
 
-    def at_rest(self, world: "World") -> None:
+    def at_rest(self, world: World) -> None:
         effects: dict[str, dict[str, Effects]] = {}
         for store in world.stores.values():
             for key, found in store.disk["effects"].items():
@@ -160,12 +160,12 @@ class ListsHold(Checker):
         self._closed: set[int] = set()
         self._heard: dict[str, Sagas] = {}
 
-    def anew(self, world: "World", copy: "Ledger") -> None:
+    def anew(self, world: World, copy: Ledger) -> None:
         # Those that have ended meanwhile are known to have.
         sagas = {number: txn for number, txn in copy.unfinished.items() if txn.protocol == SAGA}
         self._open = {number: _named(txn) for number, txn in sagas.items() if number not in self._closed}
 
-    def applied(self, node: str, result: "Applied") -> None:
+    def applied(self, node: str, result: Applied) -> None:
         txn = result.txn
         if txn is None or txn.protocol != SAGA:
             return
@@ -177,7 +177,7 @@ class ListsHold(Checker):
         elif gid.number not in self._closed:
             self._open[gid.number] = _named(txn)
 
-    def bank_changed(self, bank: "Bank") -> None:
+    def bank_changed(self, bank: Bank) -> None:
         for sagas in bank.tables["sagas"].values():
             if self._heard.get(bank.name) != sagas:
                 self._heard[bank.name] = sagas

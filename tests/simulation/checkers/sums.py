@@ -19,15 +19,15 @@ class Sums(Checker):
         super().__init__()
         self._may_be_overdrawn = False
 
-    def starts(self, world: "World") -> None:
+    def starts(self, world: World) -> None:
         self._may_be_overdrawn = world.plan.sagas  # an undo takes back what it has given, whatever is there
 
-    def bank_changed(self, bank: "Bank") -> None:
+    def bank_changed(self, bank: Bank) -> None:
         for account, balance in bank.tables["balances"].items():
             if balance < 0 and not self._may_be_overdrawn:
                 self.complain(f"{account} of {bank.name} has {balance}")
 
-    def at_rest(self, world: "World") -> None:
+    def at_rest(self, world: World) -> None:
         total = sum(sum(store.disk["balances"].values()) for store in world.stores.values())
         ledgers = [node.ledger for node in world.nodes.values()]
         for store in world.stores.values():

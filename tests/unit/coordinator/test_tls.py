@@ -68,7 +68,7 @@ async def until_closed(reader: asyncio.StreamReader) -> bytes:
     async with asyncio.timeout(20):
         try:
             return await reader.read()
-        except (ConnectionError, ssl.SSLError):
+        except ConnectionError, ssl.SSLError:
             return b""
 
 

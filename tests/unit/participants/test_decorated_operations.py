@@ -6,12 +6,11 @@ from contextlib import asynccontextmanager, contextmanager
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial, wraps
-from typing import Annotated
+from typing import Annotated, TypedDict
 from uuid import uuid4
 
 import pytest
 from pydantic import AfterValidator, Base64Str, BaseModel, Field, validate_call
-from typing_extensions import TypedDict
 
 from outlast.participants.calls.running import recorded_alarms
 from outlast.participants.operations import After, Operations, Refuse

@@ -9,7 +9,7 @@ import asyncio
 import json
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import apsw
 
@@ -21,7 +21,7 @@ from .bank import schema
 from .frames import line
 from .together import Together
 
-_Frame: TypeAlias = dict[str, Any]
+type _Frame = dict[str, Any]
 
 
 def open_books(path: Path) -> apsw.Connection:

@@ -70,7 +70,7 @@ class Hub:
         self._hearing: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
 
-    async def __aenter__(self) -> "Hub":
+    async def __aenter__(self) -> Hub:
         self._server = await asyncio.start_server(self._accept, HOST, 0)
         return self
 

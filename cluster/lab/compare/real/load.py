@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from itertools import count, cycle
-from typing import Final, TypeAlias
+from typing import Final
 
 from ..transfers import ACCOUNTS, BANKS, Part, Transfer
 
@@ -12,7 +12,7 @@ CLIENTS: Final = (1, 4, 16, 64)
 EACH_S: Final = 2.0
 """How long each number of clients is measured."""
 
-Submit: TypeAlias = Callable[[Transfer], Awaitable[bool]]
+type Submit = Callable[[Transfer], Awaitable[bool]]
 """Submits a transfer, waits for the outcome, and returns whether it committed."""
 
 _AMOUNTS: Final = dict(zip(BANKS, (-20, 10, 10), strict=True))
@@ -29,7 +29,7 @@ async def rates(submit: Submit, first: int) -> Mapping[int, float]:
     return found
 
 
-async def _client(submit: Submit, numbers: "count[int]", client: int) -> int:
+async def _client(submit: Submit, numbers: count[int], client: int) -> int:
     """Moves money back and forth, and returns the number of commits.
 
     Each client has its own accounts, so that none waits for a lock.

@@ -2,26 +2,23 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 _MOST: Final = 64
 """The maximum number of items in one batch."""
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
-
-class Together(Generic[_Item, _Result]):
+class Together[Item, Result]:
     """Batches the items that arrive while `perform` is running. `perform` returns one result per item, in order."""
 
-    def __init__(self, perform: Callable[[Sequence[_Item]], Awaitable[Sequence[_Result]]]) -> None:
+    def __init__(self, perform: Callable[[Sequence[Item]], Awaitable[Sequence[Result]]]) -> None:
         self._perform = perform
-        self._waiting: list[tuple[_Item, asyncio.Future[_Result]]] = []
+        self._waiting: list[tuple[Item, asyncio.Future[Result]]] = []
         self._turn = asyncio.Lock()
 
-    async def __call__(self, item: _Item) -> _Result:
+    async def __call__(self, item: Item) -> Result:
         """Adds `item` to the next batch, and returns its result."""
-        result: asyncio.Future[_Result] = asyncio.get_running_loop().create_future()
+        result: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         self._waiting.append((item, result))
         # Turns are in the order of arrival. So whoever has none yet is the first that waits.
         async with self._turn:

@@ -44,7 +44,7 @@ class Source:
     done: list[str] = field(default_factory=list)
     opened: list[tuple[str, str]] = field(default_factory=list)
 
-    async def outlast_begin(self, gid: str, branch: str) -> "Work":
+    async def outlast_begin(self, gid: str, branch: str) -> Work:
         if self.unreachable:
             raise DatabaseError("no connection")
         self.opened.append((gid, branch))
@@ -57,7 +57,7 @@ class Work:
     source: Source
 
     @property
-    def connection(self) -> "Work":
+    def connection(self) -> Work:
         return self
 
     def execute(self) -> None:

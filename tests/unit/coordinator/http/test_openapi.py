@@ -60,7 +60,7 @@ def headers(document: Described) -> dict[tuple[str, str, str], dict[str, Any]]:
 def taken(attempt: Callable[[], object]) -> bool:
     try:
         attempt()
-    except (OutlastError, Malformed):
+    except OutlastError, Malformed:
         return False
     return True
 

@@ -1053,7 +1053,7 @@ async def test_a_node_that_learns_of_a_restore_late_still_retains_the_restored_t
     decided = Decided(gid="test-1-1", decision=Decision.ABORT)
     ledger.apply(encode_command(header, [decided, Ended(gid="test-1-1")]))
 
-    def propose(entry: Entry, _size: int) -> "asyncio.Future[Applied]":
+    def propose(entry: Entry, _size: int) -> asyncio.Future[Applied]:
         forgotten.append(entry)
         return asyncio.get_running_loop().create_future()
 

@@ -649,7 +649,7 @@ def test_bytes_are_a_batch_or_malformed_and_nothing_else(kind, body):
 def _packs(value):
     try:
         msgpack.packb(value)
-    except (OverflowError, UnicodeEncodeError):
+    except OverflowError, UnicodeEncodeError:
         return False
     return True
 

@@ -119,7 +119,7 @@ class Leader:
     def log(self, *entries: Entry) -> list[Applied]:
         return self.world.say(self.time.now_ms(), *entries)
 
-    def propose(self, entry: Entry, _size: int) -> "asyncio.Future[Applied]":
+    def propose(self, entry: Entry, _size: int) -> asyncio.Future[Applied]:
         future: asyncio.Future[Applied] = asyncio.get_running_loop().create_future()
         future.set_result(self.log(entry)[0])
         return future

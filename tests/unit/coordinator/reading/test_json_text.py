@@ -133,7 +133,7 @@ def test_a_response_with_a_lone_surrogate_is_still_encoded():
 def read_by_the_library(text):
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return Malformed
 
 

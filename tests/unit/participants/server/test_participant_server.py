@@ -1113,7 +1113,7 @@ async def test_in_doubt_branches_without_coordinators_are_logged_as_an_error(cap
 # ------------------------------------------------------------------------------------------------ three coroutines
 
 
-class Counter_(PerBranchManager):  # noqa: N801  # a counter that is not collections'
+class Counter_(PerBranchManager):  # a counter that is not collections'
     """A resource manager as users write it: adds to a counter when committed."""
 
     def __init__(self, records, **more):

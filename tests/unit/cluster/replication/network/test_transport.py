@@ -532,7 +532,7 @@ async def test_a_peers_junk_ends_its_connection(wire: Wire, junk: bytes) -> None
 def test_any_bytes_are_a_message_or_refused(body: bytes) -> None:
     try:
         _term, message = decode(body)
-    except (BadFrame, BadMessage):
+    except BadFrame, BadMessage:
         return
     assert message["type"] in SHAPES
 

@@ -142,13 +142,13 @@ def test_guarded_messages_produce_the_log_that_raft_specifies(
 ) -> None:
     """Play what pysyncobj does with the verdict, and compare with the rule of the paper."""
     # Two logs of one history agree up to some entry, and never again: the same index and term is the same entry.
-    agree = data.draw(st.integers(0, min(len(own), len(leaders))), "agree")
+    agree = data.draw(st.integers(0, min(len(own), len(leaders))), label="agree")
     own = [*leaders[:agree], *(term * 2 for term in own[agree:] if term >= max(leaders[:agree], default=0))]
     leaders = [*leaders[:agree], *(term * 2 + 1 for term in leaders[agree:])]
-    previous = data.draw(st.integers(1, 1 + len(leaders)), "previous")
-    count = data.draw(st.integers(0, 1 + len(leaders) - previous), "count")
-    leader_commit = data.draw(st.integers(1, 1 + len(leaders)), "leader_commit")
-    view = View(own, commit_index=data.draw(st.integers(1, 1 + agree), "commit"))
+    previous = data.draw(st.integers(1, 1 + len(leaders)), label="previous")
+    count = data.draw(st.integers(0, 1 + len(leaders) - previous), label="count")
+    leader_commit = data.draw(st.integers(1, 1 + len(leaders)), label="leader_commit")
+    view = View(own, commit_index=data.draw(st.integers(1, 1 + agree), label="commit"))
     leader_view = View(leaders)
     previous_term = leader_view.term_at(previous)
     assert previous_term is not None

@@ -190,7 +190,7 @@ def test_a_bad_journal_is_caught(bad: type) -> None:
     for seed in range(first, first + 3000):
         try:
             live(seed, journal_type)
-        except (Violation, JournalRefused):
+        except Violation, JournalRefused:
             return
     raise AssertionError("it was never caught")
 
@@ -200,7 +200,7 @@ def test_a_journal_without_checksums_is_caught(monkeypatch: pytest.MonkeyPatch) 
     for seed in range(1000):
         try:
             live(seed)
-        except (Violation, JournalRefused):
+        except Violation, JournalRefused:
             return
     raise AssertionError("it was never caught")
 

@@ -49,7 +49,7 @@ def test_a_status_change_is_atomic() -> None:
         disk.crash_at = disk.calls + 1 + seed % 5
         try:
             store(disk, VOTER)
-        except (OSError, SyncFailed):
+        except OSError, SyncFailed:
             disk.lose_power()
         marker = load(disk)
         assert marker in (EMPTY, VOTER)
