@@ -27,7 +27,7 @@ class PayloadContents:
         affected, ahead = None, [payload]
         while ahead:
             container = ahead.pop()
-            if not isinstance(container, dict | list | tuple):
+            if not isinstance(container, dict | frozendict | list | tuple):
                 continue
             items = _items(container)
             seen = self._seen.get(id(container))
@@ -56,7 +56,7 @@ def strings_in(payload: object) -> Iterator[str]:
 
 
 def _items(value: object) -> list[object]:
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return list(chain.from_iterable(value.items()))
     if isinstance(value, list | tuple | set | frozenset):
         return list(value)

@@ -6,6 +6,7 @@ import operator
 import sys
 import types
 import typing
+from annotationlib import Format, get_annotations
 from collections.abc import Mapping
 from functools import cache, lru_cache
 from importlib.util import find_spec
@@ -224,7 +225,7 @@ def _hints(kind: type) -> Mapping[str, Any]:
     try:
         return typing.get_type_hints(kind, include_extras=True)
     except NameError:  # an annotation names something that is imported only for type checkers
-        return dict.fromkeys(kind.__annotations__, Any)
+        return dict.fromkeys(get_annotations(kind, format=Format.FORWARDREF), Any)
 
 
 def fits_tags(member: Any, value: dict[Any, Any]) -> bool:

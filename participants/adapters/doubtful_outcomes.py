@@ -87,7 +87,7 @@ def looks_like_no_match(found: object) -> bool:
     if isinstance(found, list | tuple):
         return all(each is None for each in found)
     # The truth of other objects is not tested, because that can run a query.
-    return isinstance(found, Number | str | bytes | dict | set | frozenset) and not found
+    return isinstance(found, Number | str | bytes | dict | frozendict | set | frozenset) and not found
 
 
 def contains_bytes(result: object) -> bool:

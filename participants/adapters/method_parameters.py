@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from ..calls.variable_loads import loads_in
+from ..calls.wrappers import plain_signature
 
 _log = logging.getLogger(__name__)
 
@@ -51,7 +52,7 @@ class MethodParameters:
 
 def _signature_of(method: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
     try:
-        return inspect.signature(method, follow_wrapped=follow_wrapped)
+        return plain_signature(method, follow_wrapped=follow_wrapped)
     except TypeError, ValueError:  # a mock, or a function that is written in C
         return inspect.Signature([inspect.Parameter("args", inspect.Parameter.VAR_POSITIONAL)])
 
@@ -69,7 +70,7 @@ def _named(signature: inspect.Signature) -> tuple[str, ...]:
 
 def _takes_both(method: Callable[..., Any]) -> bool:
     """Whether a `commit` or `abort` method takes `branch, payload, done` rather than only `branch`."""
-    given = inspect.signature(method).parameters.values()
+    given = plain_signature(method).parameters.values()
     positional = [each for each in given if each.kind is each.POSITIONAL_OR_KEYWORD]
     # Parameters with defaults may have another purpose, so their names and defaults decide.
     more = [

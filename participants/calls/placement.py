@@ -27,9 +27,10 @@ from itertools import pairwise
 from types import CodeType, FunctionType, MethodType
 from typing import Any, Final
 
+from .lazy_imports import global_value
 from .sync_branch import SyncBranch
 from .thread_pool import ThreadPool
-from .wrappers import hints_of, layers_of
+from .wrappers import hints_of, layers_of, plain_signature
 
 _MARK: Final = "_outlast_in_thread"
 
@@ -97,7 +98,7 @@ class Placement:
         """Whether the application has asked for a thread, with `in_thread` or with the annotation of the branch."""
         if any(inspect.getattr_static(layer, _MARK, False) for layer in self._layers):
             return True
-        first = next(iter(inspect.signature(self._function).parameters), "")
+        first = next(iter(plain_signature(self._function).parameters), "")
         return _is_a(self._hints.get(first), SyncBranch) and not any(map(inspect.iscoroutinefunction, self._layers))
 
     @cached_property
@@ -186,7 +187,7 @@ def _named_values(code: CodeType, module: dict[str, Any], variables: dict[str, A
     for instruction in dis.get_instructions(code):
         match instruction.opname:
             case "LOAD_GLOBAL":
-                value = module.get(instruction.argval)
+                value = global_value(module, instruction.argval)
             case "LOAD_DEREF":
                 value = variables.get(instruction.argval)
             case name if "LOAD_FAST" in name:  # one instruction can name two variables

@@ -4,6 +4,7 @@ Any other return value completes the step. A forgotten `return` would therefore 
 """
 
 import re
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -11,6 +12,7 @@ from dataclasses import dataclass
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
+from .lazy_imports import global_value
 from .running import RunningCall, current_call
 from .wrappers import layers_of
 
@@ -80,9 +82,9 @@ def check_completion(call: RunningCall, value: object, *, declares_started: bool
 
 def contains_started(value: object) -> bool:
     """Whether `Started()` is an item of `value`, as in `return Started(), ticket`. It would be encoded as `{}`."""
-    if not isinstance(value, dict | list | tuple):
+    if not isinstance(value, dict | frozendict | list | tuple):
         return False
-    items = value.values() if isinstance(value, dict) else value
+    items = value.values() if isinstance(value, dict | frozendict) else value
     # By type, because `isinstance` would evaluate a lazy proxy.
     return any(item is Started or issubclass(type(item), Started) for item in items)
 
@@ -94,7 +96,10 @@ def mentions_started(function: Callable[..., Any]) -> bool:
             continue
         names = {*layer.__code__.co_names, *_names_in_return_annotation(layer)}
         found = [layer.__globals__.get(name) for name in names]
-        if "Started" in names:  # perhaps as `outlast.Started`
+        if "Started" in names:
+            # No other lazy import is completed, because the application's modules may still be loading.
+            found.append(global_value(layer.__globals__, "Started"))
+            # The name may also be an attribute, as in `outlast.Started`.
             found += [getattr(each, "Started", None) for each in found if type(each) is ModuleType]
         if any(each is Started for each in found):
             return True
@@ -102,7 +107,5 @@ def mentions_started(function: Callable[..., Any]) -> bool:
 
 
 def _names_in_return_annotation(function: FunctionType) -> list[str]:
-    try:
-        return re.findall(r"\w+", str(function.__annotations__.get("return")))
-    except NameError:  # Python 3.14 evaluates annotations here, and a name may be imported only for type checkers
-        return []
+    annotation = get_annotations(function, format=Format.STRING).get("return", "")
+    return re.findall(r"\w+", annotation)

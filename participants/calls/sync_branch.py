@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Concatenate, cast
 
-from ..events.event import Delay, Key, Publishes
+from ..events.event import Data, Delay, Key, Publishes
 from ..manager import BranchId
 from .bridge import Bridge
 from .intended_writes import outside_blocks, outside_branch
@@ -32,7 +32,7 @@ class SyncBranch[B: Publishes]:
         """An idempotency key for external services, which is the same for every retry of the branch's work."""
         return BranchId(self.gid, self.branch).idempotency_key
 
-    def publish(self, topic: str, key: Key, data: dict[str, Any], *, after_s: Delay = 0.0) -> None:
+    def publish(self, topic: str, key: Key, data: Data, *, after_s: Delay = 0.0) -> None:
         """Publishes an event, which exists if and only if this transaction commits. See `Publishes.publish`."""
         publish = partial(self.async_branch.publish, topic, key, data, after_s=after_s)
         if self._bridge.on_loop:

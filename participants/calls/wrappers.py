@@ -3,6 +3,7 @@
 import inspect
 import logging
 import typing
+from annotationlib import Format
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -58,9 +59,14 @@ def name_of(function: Callable[..., Any]) -> str:
     )
 
 
+def plain_signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Like `inspect.signature`, but accepts annotations whose names are imported only for type checkers."""
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+
+
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-    """Like `inspect.signature`, without the keywords that a partial binds, so that no payload can override them."""
-    signature, hidden = inspect.signature(function), set[str]()
+    """Like `plain_signature`, without the keywords that a partial binds, so that no payload can override them."""
+    signature, hidden = plain_signature(function), set[str]()
     while (bound := _partial_in(function)) is not None:
         hidden.update(bound.keywords)
         function = bound.func
@@ -91,7 +97,7 @@ def _hints_of_object(function: Callable[..., Any], method: FunctionType, include
         return (own or {}) | hints_of(method, include_extras=include_extras)
     except NameError:
         # Version 0.2.0 read only the object's annotations. They suffice if no field of the payload needs the method's.
-        fields = list(inspect.signature(function).parameters)[1:]
+        fields = list(plain_signature(function).parameters)[1:]
         if own is None or not {*fields} <= {*own, "done"}:
             raise
         return own
@@ -103,8 +109,8 @@ def _call_method_of(function: Callable[..., Any]) -> FunctionType | None:
     method = inspect.getattr_static(type(inner), "__call__", None)
     if type(method) is not FunctionType or "__annotations__" in getattr(inner, "__dict__", ()):
         return None
-    parameters = list(inspect.signature(method).parameters)[1:]
-    return method if parameters == list(inspect.signature(function).parameters) else None
+    parameters = list(plain_signature(method).parameters)[1:]
+    return method if parameters == list(plain_signature(function).parameters) else None
 
 
 def is_decorated(function: Callable[..., Any]) -> bool:

@@ -5,14 +5,14 @@ from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections
 
-from ..events.event import Delay, Key, Published, published
+from ..events.event import Data, Delay, Key, Published, published
 from ..lost_tables import names_own_table
 from ..prepared.outbox import publication
 from .config import service_on
 from .lending import branch_of
 
 
-def publish(topic: str, key: Key, data: dict[str, Any], *, after_s: Delay = 0.0, using: str | None = None) -> None:
+def publish(topic: str, key: Key, data: Data, *, after_s: Delay = 0.0, using: str | None = None) -> None:
     """Publishes an event, which exists if and only if the current transaction of the database `using` commits.
 
     Call it from a view, a signal receiver or an operation. Outside a transaction, the event is committed immediately.

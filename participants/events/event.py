@@ -31,6 +31,9 @@ LATEST_S: Final = 366 * 86_400.0
 Key = str | int | UUID | Decimal | date | Enum
 """The types that `publish` accepts as a key. Each has one obvious spelling as text."""
 
+type Data = dict[str, Any] | frozendict[str, Any]
+"""An event's data, with a field for each argument of its handlers."""
+
 type Delay = float | Decimal | timedelta
 """The types that `publish` accepts as a delay."""
 
@@ -52,7 +55,7 @@ def is_key(text: object) -> bool:
     return isinstance(text, str) and 0 < len(text) <= KEY_LIMIT and text.isascii() and text.isprintable()
 
 
-def published(topic: str, key: Key, data: dict[str, Any], after_s: Delay) -> Published:
+def published(topic: str, key: Key, data: Data, after_s: Delay) -> Published:
     """Validates and encodes an event. Raises `ValueError` or `TypeError`."""
     if (fault := fault_of(topic)) is not None:
         raise ValueError(f"a topic cannot be {fault}")
@@ -61,7 +64,7 @@ def published(topic: str, key: Key, data: dict[str, Any], after_s: Delay) -> Pub
             f"a topic cannot be {DELIVERED}: that name is reserved for the operation that deletes delivered events"
         )
     key_text = _key_text(key)
-    if not isinstance(data, dict):
+    if not isinstance(data, dict | frozendict):
         raise TypeError(f"an event's data must be a dict with a field for each argument, not {type(data).__name__}")
     text = json_of(data)
     if len(text) > DATA_LIMIT_BYTES:
@@ -119,7 +122,7 @@ class Publishes:
         self.ended = False
         """The operation is over, so a further event would never be inserted."""
 
-    def publish(self, topic: str, key: Key, data: dict[str, Any], *, after_s: Delay = 0.0) -> None:
+    def publish(self, topic: str, key: Key, data: Data, *, after_s: Delay = 0.0) -> None:
         """Publishes an event, which exists if and only if this database transaction commits.
 
         A saga step or a TCC try commits by itself, so a later abort does not withdraw its events.

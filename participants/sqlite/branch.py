@@ -18,7 +18,7 @@ from ..calls.running import used_too_late
 from ..calls.sql_text import require_sql_text
 from ..calls.tracking import tracked
 from ..calls.write_recording import note_statement
-from ..events.event import Delay, Key, published
+from ..events.event import Data, Delay, Key, published
 from ..manager import BranchId
 from ..operations import Refuse
 from .locks import LockConflict, Locks, Mode, RowLock, WantedLocks
@@ -200,7 +200,7 @@ class SqliteBranch:
                 return tuple(row)
         return None
 
-    def publish(self, topic: str, key: Key, data: dict[str, Any], *, after_s: Delay = 0.0) -> None:
+    def publish(self, topic: str, key: Key, data: Data, *, after_s: Delay = 0.0) -> None:
         """Publishes an event through the transactional outbox. The event exists if and only if this database
         transaction commits.
 

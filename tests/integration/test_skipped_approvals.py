@@ -134,6 +134,8 @@ class Delegating(Waiting):
     [
         ("import outlast\ndef do(): return outlast.Started()", True),
         ("from outlast import Started as Open\ndef do(): return Open()", True),
+        ("lazy from outlast import Started\ndef do(): return Started()", True),
+        ("from outlast import Started\ndef do(branch: Undefined) -> Started | None: ...", True),
         ("def do(): return State.Started", False),
     ],
 )

@@ -1,8 +1,8 @@
 """The manual's Redis and MongoDB recipes, against real servers."""
 
 import asyncio
+import importlib
 import re
-import runpy
 import shutil
 from contextlib import asynccontextmanager, contextmanager
 from decimal import Decimal
@@ -35,7 +35,7 @@ PAYLOAD = '{"sku": "tea", "quantity": 1}'
 
 
 def recipe(name):
-    return runpy.run_path(str(ROOT / f"docs/examples/redis_mongodb/{name}_stock.py"))["Stock"]
+    return importlib.import_module(f"outlast.docs.examples.redis_mongodb.{name}_stock").Stock
 
 
 class Redis(RedisServer):

@@ -65,12 +65,13 @@ def test_a_typed_call_copies_its_arguments(hint):
     assert call.payload["value"] == {"to": ["ann"]}
 
 
+@pytest.mark.parametrize("mapping", [dict, frozendict])
 @pytest.mark.parametrize(("second", "warns"), [("bob", True), ("ann", False)])
-def test_a_dict_that_changes_between_steps_is_reported(caplog, second, warns):
+def test_a_dict_that_changes_between_steps_is_reported(caplog, second, warns, mapping):
     plan, letter = Saga(), {}
     for name in ("ann", second):
         letter["to"] = name
-        plan.step("mail", {"op": "send", "letter": letter})
+        plan.step("mail", mapping(op="send", letter=letter))
     assert ("mail and mail-2 share a dict or list" in caplog.text) == warns
 
 

@@ -107,6 +107,20 @@ def test_async_code_stays_on_the_loop(function):
 
 
 @pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("lazy import asyncio\ndef work(branch): return asyncio.gather(branch.execute(''))", True),
+        ("lazy from asyncio import gather\ndef work(branch): return gather(branch.execute(''))", True),
+        ("lazy import not_installed\ndef work(branch): return branch or not_installed", False),
+        ("def work(branch: Undefined): return branch.execute('')", False),
+    ],
+)
+def test_names_may_be_imported_lazily_or_only_for_type_checkers(source, expected):
+    exec(source, names := {})
+    assert on_loop(names["work"]) is expected
+
+
+@pytest.mark.parametrize(
     "function",
     [
         blocking,

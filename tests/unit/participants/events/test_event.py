@@ -115,3 +115,7 @@ def test_a_second_use_of_a_topic_is_explained():
     for register in (operations.on("count"), operations.operation("placed")):
         with pytest.raises(ValueError, match="both an operation and a topic"):
             register(count)
+
+
+def test_the_data_may_be_a_frozendict():
+    assert published("placed", "7", frozendict(cents=5), 0).data == '{"cents":5}'
