@@ -2,6 +2,7 @@
 
 import re
 from enum import Enum, auto
+from string.templatelib import Interpolation, Template
 from typing import Final
 
 NOT_CODE: Final = re.compile(
@@ -44,7 +45,7 @@ class Effect(Enum):
 
 
 def effect_of(sql: object) -> Effect:
-    """Classifies a statement. sql: text, bytes, or a statement that psycopg has composed."""
+    """Classifies a statement. sql: text, bytes, a t-string, or a statement that psycopg has composed."""
     code = code_of(sql)
     if _WRITE.search(code):
         return Effect.WRITE
@@ -77,10 +78,23 @@ def effect_with_result(sql: object, result: object) -> Effect | None:
 
 def code_of(sql: object) -> str:
     """The text of a statement without its comments, string literals and quoted names."""
+    return NOT_CODE.sub(" ", _text_of(sql))
+
+
+def _text_of(sql: object) -> str:
+    if isinstance(sql, str):
+        return sql
     if isinstance(sql, bytes | bytearray):
-        sql = sql.decode(errors="replace")
-    elif hasattr(sql, "as_string"):
+        return sql.decode(errors="replace")
+    if isinstance(sql, Template):
+        return "".join(part if isinstance(part, str) else _text_of_field(part) for part in sql)
+    if hasattr(sql, "as_string"):
         # Rendering may need a connection. The keywords are in the parts that are plain SQL.
         parts = re.findall(r"""\bSQL\((['"])(.*?)(?<!\\)\1\)""", repr(sql))
-        sql = " _ ".join(text.replace("\\n", "\n").replace("\\t", " ") for _, text in parts)
-    return NOT_CODE.sub(" ", str(sql))
+        return " _ ".join(text.replace("\\n", "\n").replace("\\t", " ") for _, text in parts)
+    return str(sql)
+
+
+def _text_of_field(field: Interpolation[object]) -> str:
+    """Psycopg inserts a field of a t-string as SQL only if it has the format `q`. Others are values or names."""
+    return _text_of(field.value) if field.format_spec == "q" else " _ "

@@ -71,3 +71,11 @@ def test_locks_and_stored_functions_may_write(sql, expected):
 )
 def test_only_some_results_show_that_a_write_has_changed_nothing(sql, result, expected):
     assert effect_with_result(sql, result) is expected
+
+
+def test_a_t_string_is_read_as_psycopg_reads_it():
+    seat, insert, query = "; DELETE", t"INSERT INTO ticket VALUES (1)", t"SELECT 1"
+    assert is_write(t"UPDATE ticket SET seat = {seat}")
+    assert is_write(t"{insert:q} RETURNING id")
+    assert not is_write(t"SELECT * FROM ticket WHERE seat = {seat}")
+    assert not is_write(t"{query:q} LIMIT 1")
