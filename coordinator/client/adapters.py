@@ -31,7 +31,8 @@ def source_of(pool: Any, **options: Any) -> Any:
     raise TypeError(
         f"{type(pool).__module__}.{type(pool).__qualname__} cannot be enlisted: pass a pool or connection from asyncpg "
         "or asyncmy, an async SQLAlchemy engine, session or sessionmaker for one of these drivers, or an object with "
-        "`outlast_begin`. For synchronous connections, use SyncClient.transaction()"
+        "`outlast_begin`. A SQLAlchemy URL must name the driver, as in postgresql+asyncpg://. For synchronous "
+        "connections, use SyncClient.transaction()"
     )
 
 

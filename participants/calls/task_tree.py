@@ -30,6 +30,8 @@ def error_of(task: AnyTask) -> BaseException | None:
 
 def name_of(task: AnyTask) -> str:
     """The name of the function that `task` runs, for messages."""
+    if task.get_coro() is None and (error := error_of(task)) is not None and error.__traceback__ is not None:
+        return error.__traceback__.tb_frame.f_code.co_qualname  # an eager task that fails at once drops its coroutine
     return getattr(task.get_coro(), "__qualname__", "?")
 
 
