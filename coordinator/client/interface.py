@@ -13,11 +13,11 @@ The participant registers its function with `Operations.implement(reserve)`.
 """
 
 import inspect
-import typing
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Any, overload
 
+from ..reading.annotations import type_hints
 from ..reading.conversion import Converter
 from ..reading.mismatch import Mismatch
 from ..reading.round_trip import written_argument
@@ -88,5 +88,5 @@ class Interface:
     def _declaration(self, name: str, function: Callable[..., Any]) -> Declaration[..., Any]:
         if inspect.iscoroutinefunction(function):
             raise TypeError(f"declare {name!r} with `def`, even if its implementation is `async def`")
-        hints = typing.get_type_hints(function, include_extras=True)
+        hints = type_hints(function, include_extras=True)
         return Declaration(self.participant, name, inspect.signature(function), hints)

@@ -2,9 +2,7 @@
 
 import dataclasses
 import inspect
-import operator
 import sys
-import types
 import typing
 from annotationlib import Format, get_annotations
 from collections.abc import Mapping
@@ -13,6 +11,8 @@ from importlib.util import find_spec
 from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
+
+from .type_expressions import bound_variables, expanded, is_alias, is_quoted, substituted
 
 
 class Field(NamedTuple):
@@ -29,7 +29,7 @@ class Field(NamedTuple):
 
 def alternatives(hint: Any) -> tuple[Any, ...]:
     """The members of a union, or else `hint` alone. Constraints in `Annotated` stay on the members."""
-    if typing.get_origin(hint) in (types.UnionType, typing.Union):
+    if typing.get_origin(hint) is typing.Union:
         return typing.get_args(hint)
     return (type(None) if hint is None else hint,)
 
@@ -40,10 +40,16 @@ def bare_types(hint: Any) -> tuple[Any, ...]:
         return bare_types(typing.get_args(hint)[0])
     if isinstance(hint, typing.NewType):
         return bare_types(hint.__supertype__)
-    if type(hint).__name__ == "TypeAliasType":
+    if is_alias(hint):
         return bare_types(hint.__value__)
     members = alternatives(hint)
     return members if len(members) == 1 else tuple(bare for member in members for bare in bare_types(member))
+
+
+def type_hints(owner: Any, *, include_extras: bool = False) -> dict[str, Any]:
+    """Like `typing.get_type_hints`, with aliases replaced by what they stand for."""
+    hints = typing.get_type_hints(owner, include_extras=include_extras)
+    return {name: expanded(hint, include_extras=include_extras) for name, hint in hints.items()}
 
 
 def class_of(hint: Any) -> Any:
@@ -103,7 +109,7 @@ def fields_of(kind: type) -> Mapping[str, Field] | None:
 def _struct_fields(hint: Any) -> Mapping[str, Field]:
     config = class_of(hint).__struct_config__
     return {
-        field.name: Field(index if config.array_like else field.encode_name, field.type)
+        field.name: Field(index if config.array_like else field.encode_name, expanded(field.type))
         for index, field in enumerate(msgspec.structs.fields(hint), start=config.tag is not None)
     }
 
@@ -137,49 +143,20 @@ def _generic_fields(hint: Any) -> Mapping[str, Field]:
     fields = {}
     for name, field in (fields_of(kind) or {}).items():
         owner = next((base for base in owners if name in inspect.get_annotations(base)), kind)
-        fields[name] = field._replace(hint=_substituted(field.hint, arguments.get(owner, {})))
+        fields[name] = field._replace(hint=substituted(field.hint, arguments.get(owner, {})))
     return fields
 
 
 def _type_arguments(hint: Any) -> dict[type, dict[Any, Any]]:
     """The values of the type variables, for each base of a class and then for the class itself."""
     kind = class_of(hint)
-    given = zip(getattr(kind, "__parameters__", ()), typing.get_args(hint), strict=False)
-    own = {variable: Any if _is_quoted(argument) else argument for variable, argument in given}
+    given = bound_variables(getattr(kind, "__parameters__", ()), typing.get_args(hint))
+    own = {variable: Any if is_quoted(argument) else argument for variable, argument in given.items()}
     found = {kind: own}
     for base in vars(kind).get("__orig_bases__", kind.__bases__):
         if typing.Generic in getattr(class_of(base), "__mro__", ())[1:] and class_of(base) is not typing.Protocol:
-            found = _type_arguments(_substituted(base, own)) | found
+            found = _type_arguments(substituted(base, own)) | found
     return found
-
-
-def _is_quoted(hint: Any) -> bool:
-    """Whether `hint` has an unresolved name, as the base class in `class Count(Box["Number"])` does."""
-    kind, parts = class_of(hint), typing.get_args(hint)
-    if kind is Literal:
-        return False
-    return isinstance(hint, str | typing.ForwardRef) or any(map(_is_quoted, parts[:1] if kind is Annotated else parts))
-
-
-def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:
-    if isinstance(hint, typing.TypeVar):
-        return arguments.get(hint, hint)
-    if variables := model_variables(hint):
-        return hint[tuple(arguments.get(each, each) for each in variables)]
-    # Python's own substitution would miss the variable in `list[Model[T]]`, so the annotation is rebuilt.
-    origin, old = typing.get_origin(hint), typing.get_args(hint)
-    new = tuple(_substituted(part, arguments) for part in old)
-    if all(map(operator.is_, old, new, strict=True)):
-        return hint
-    generic: Any = typing.Union if origin is types.UnionType else origin
-    return generic[new[0] if len(new) == 1 else new]
-
-
-def model_variables(hint: Any) -> tuple[Any, ...]:
-    """The unbound type variables of a Pydantic model. Unlike `list[T]`, its `Model[T]` is a class."""
-    if not isinstance(hint, type):
-        return ()
-    return tuple(getattr(hint, "__pydantic_generic_metadata__", {}).get("parameters", ()))
 
 
 def unions_in(hint: Any) -> tuple[tuple[Any, ...], ...]:
@@ -221,9 +198,32 @@ def omits_default(hint: Any, name: str) -> bool:
     return any(field.name == name and not field.required for field in msgspec.structs.fields(kind))
 
 
+@cache
+def has_expanded_fields(kind: type) -> bool:
+    """Whether `fields_of` has replaced an alias or `ReadOnly` in a dataclass, a TypedDict or a named tuple."""
+    if fields_in(kind) is None or is_pydantic(kind) or issubclass(kind, msgspec.Struct):
+        return False
+    try:
+        return any(expanded(hint) is not hint for hint in typing.get_type_hints(kind, include_extras=True).values())
+    except NameError:
+        return False
+
+
+@cache
+def extra_items_of(kind: Any) -> Any:
+    """The type of a TypedDict's undeclared items: `Never` if it is closed, and `NoExtraItems` if it does not say."""
+    if not typing.is_typeddict(kind):
+        return typing.NoExtraItems
+    if kind.__closed__:
+        return typing.Never
+    inherited = (extra_items_of(class_of(base)) for base in getattr(kind, "__orig_bases__", ()))
+    declared = (each for each in (kind.__extra_items__, *inherited) if each is not typing.NoExtraItems)
+    return expanded(next(declared, typing.NoExtraItems))
+
+
 def _hints(kind: type) -> Mapping[str, Any]:
     try:
-        return typing.get_type_hints(kind, include_extras=True)
+        return type_hints(kind, include_extras=True)
     except NameError:  # an annotation names something that is imported only for type checkers
         return dict.fromkeys(get_annotations(kind, format=Format.FORWARDREF), Any)
 

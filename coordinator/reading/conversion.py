@@ -38,10 +38,11 @@ from .annotations import (
     alternatives,
     bare_types,
     class_of,
+    extra_items_of,
     fields_in,
     fits_tags,
+    has_expanded_fields,
     is_pydantic,
-    model_variables,
     unions_in,
 )
 from .containers import convert_collection, convert_dict, convert_iterable, convert_list, convert_part, convert_tuple
@@ -51,6 +52,7 @@ from .parts import map_parts, unvalidated_instance
 from .pydantic_output import without_computed_fields, without_serialization_aliases, written_type
 from .scalars import NUMBERS, NotADecimal, enum_member, is_not_finite_decimal, restored_scalar, translated_scalar
 from .table_models import is_table_model
+from .type_expressions import is_alias, model_variables
 
 _log = logging.getLogger(__name__)
 
@@ -186,7 +188,7 @@ def _with_msgspec(hint: Any) -> Callable[[Any], Any]:
         return partial(enum_member, hint)  # msgspec supports no other values, such as Decimals
     if typing.get_origin(hint) is Literal and any(isinstance(each, Enum) for each in typing.get_args(hint)):
         return partial(enum_member, typing.get_args(hint))
-    if _has_misread_generic(hint) and (conversion := _generic_part_by_part(hint)) is not None:
+    if _is_misread(hint) and (conversion := _generic_part_by_part(hint)) is not None:
         return conversion
     try:
         described = msgspec.inspect.type_info(hint)
@@ -200,6 +202,29 @@ def _with_msgspec(hint: Any) -> Callable[[Any], Any]:
     if isinstance(described, msgspec.inspect.CustomType) and described.cls not in ADDRESS_TYPES:
         raise TypeError("use a dataclass, a Pydantic model, a msgspec struct or a TypedDict")
     return partial(_by_msgspec, hint)
+
+
+def _is_misread(hint: Any) -> bool:
+    """Whether msgspec would convert a class anywhere in `hint` incorrectly or incompletely."""
+    members = [member for union in unions_in(hint) for member in union]
+    classes = [kind for kind in map(class_of, members) if isinstance(kind, type)]
+    return (
+        _has_misread_generic(hint)
+        or any(map(_relies_on_defaults, members))
+        or any(has_expanded_fields(kind) or extra_items_of(kind) is not typing.NoExtraItems for kind in classes)
+    )
+
+
+def _relies_on_defaults(hint: Any) -> bool:
+    """Whether `hint` is a generic class that is used without arguments, although a type parameter has a default."""
+    if not isinstance(hint, type) or is_pydantic(hint):
+        return False
+    return any(
+        each.has_default()
+        for base in hint.__mro__
+        if typing.Generic in base.__mro__
+        for each in vars(base).get("__parameters__", ())
+    )
 
 
 def _has_misread_generic(hint: Any) -> bool:
@@ -306,7 +331,19 @@ def _typed_dict(hint: Any, value: Any) -> Any:
         is_required = qualifier is typing.Required or name in class_of(hint).__required_keys__
         if is_required and qualifier is not typing.NotRequired and name not in value:
             raise Mismatch("is missing", path_step(name))
-    return value | _fields(hint, value)
+    return value | _fields(hint, value) | _extra_items(hint, value)
+
+
+def _extra_items(hint: Any, value: dict[str, Any]) -> dict[str, Any]:
+    """Converts the items that a TypedDict does not declare, if it restricts them."""
+    wanted = extra_items_of(class_of(hint))
+    names = [name for name in value if name not in (fields_in(hint) or ())]
+    if wanted is typing.NoExtraItems or not names:
+        return {}
+    if wanted is typing.Never:
+        raise Mismatch("is not a known field", path_step(names[0]))
+    converter = Converter(wanted, lenient=True)
+    return {name: convert_part(converter, value[name], name) for name in names}
 
 
 def _dataclass(hint: Any, value: Any) -> Any:
@@ -456,7 +493,7 @@ def _own_converter(hint: Any) -> Converter | None:
         return _own_converter(typing.get_args(hint)[0])
     if isinstance(hint, typing.NewType):
         return _own_converter(hint.__supertype__)
-    if type(hint).__name__ == "TypeAliasType":
+    if is_alias(hint):
         return _own_converter(hint.__value__)
     if id(hint) not in _own_converters:
         if not any(map(_is_ignored_by_msgspec, alternatives(hint))):

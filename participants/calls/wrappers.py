@@ -2,13 +2,14 @@
 
 import inspect
 import logging
-import typing
 from annotationlib import Format
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from types import FunctionType, MethodType
 from typing import Any, Final
+
+from outlast.coordinator.reading.annotations import type_hints
 
 _log = logging.getLogger(__name__)
 
@@ -74,13 +75,13 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def hints_of(function: Callable[..., Any], *, include_extras: bool = False) -> dict[str, Any]:
-    """Like `typing.get_type_hints`, also for a partial and for a callable object."""
+    """Like `type_hints`, also for a partial and for a callable object."""
     if (bound := _partial_in(function)) is not None:
         return hints_of(bound.func, include_extras=include_extras)
     if (method := _call_method_of(function)) is not None:
         return _hints_of_object(function, method, include_extras)
     try:
-        return typing.get_type_hints(function, include_extras=include_extras)
+        return type_hints(function, include_extras=include_extras)
     except NameError as error:
         raise NameError(
             f"cannot evaluate the annotations of {getattr(function, '__qualname__', function)}: {error}. Outlast reads"
@@ -92,7 +93,7 @@ def _hints_of_object(function: Callable[..., Any], method: FunctionType, include
     """The annotations of an object's `__call__` method, and those of the object itself, such as a wrapper's."""
     own = None
     with suppress(TypeError, NameError):  # most objects have no annotations to read
-        own = typing.get_type_hints(function, include_extras=include_extras)
+        own = type_hints(function, include_extras=include_extras)
     try:
         return (own or {}) | hints_of(method, include_extras=include_extras)
     except NameError:

@@ -121,6 +121,7 @@ def test_importing_the_client_loads_no_node_modules() -> None:
         "outlast.coordinator.reading.round_trip",
         "outlast.coordinator.reading.scalars",
         "outlast.coordinator.reading.table_models",
+        "outlast.coordinator.reading.type_expressions",
         "outlast.coordinator.reading.web_forms",
         "outlast.coordinator.telemetry",
         "outlast.coordinator.telemetry.tracing",

@@ -1,0 +1,127 @@
+"""Aliases, defaults of type parameters and TypedDict's options convert values as the spelled-out types do."""
+
+from dataclasses import dataclass
+from datetime import timedelta
+from decimal import Decimal
+from typing import Annotated, NotRequired, ReadOnly, TypedDict
+
+import pytest
+from pydantic import BaseModel, Field, PositiveInt
+
+from outlast import Operations, Refuse
+from outlast.coordinator.reading.json_text import json_of
+
+PRICE = Decimal("19.90")
+
+type Many[T] = list[T]
+type Maybe[T] = T | None
+type Positive[T] = Annotated[T, Field(gt=0)]
+type Prices[T = Decimal] = list[T]
+type Json = dict[str, Json] | list[Json] | str | int | float | bool | None
+type PriceTree = dict[str, PriceTree] | Decimal
+type Sale = SaleModel
+
+
+class SaleModel(BaseModel):
+    quantity: PositiveInt
+
+
+@dataclass
+class Receipt[Amount = Decimal]:
+    amount: Amount
+
+
+@dataclass
+class SignedReceipt(Receipt):
+    signer: str
+
+
+@dataclass
+class Order:
+    quantities: Many[PositiveInt]
+    notes: Json = None
+
+
+@dataclass
+class Folder:
+    receipt: Receipt
+
+
+class Quote(TypedDict):
+    price: ReadOnly[Decimal]
+    discount: NotRequired[ReadOnly[Decimal]]
+
+
+class Closed(TypedDict, closed=True):
+    count: int
+
+
+class Fees(TypedDict, extra_items=Decimal):
+    count: int
+
+
+class MoreFees(Fees):
+    pass
+
+
+def echo_service(hint):
+    operations = Operations("shop")
+
+    @operations.operation
+    def echo(_branch, value: hint) -> hint:
+        return value
+
+    return operations, echo.call
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Many[timedelta], [timedelta(hours=26)]),
+        (Many[Many[Decimal]], [[PRICE]]),
+        (Maybe[Decimal], None),
+        (Prices, [PRICE]),
+        (Prices[int], [1]),
+        (Json, {"a": [1, 2.5, None]}),
+        (Many[Json], [{"a": []}]),
+        (Sale, SaleModel(quantity=1)),
+        (Receipt, Receipt(PRICE)),
+        (Receipt[int], Receipt(1)),
+        (SignedReceipt, SignedReceipt(PRICE, "ann")),
+        (list[Folder], [Folder(Receipt(PRICE))]),
+        (Order, Order([1], {"a": [True]})),
+        (Quote, {"price": PRICE}),
+        (Closed, {"count": 1}),
+        (Fees, {"count": 1, "tip": PRICE}),
+        (MoreFees, {"count": 1, "tip": PRICE}),
+    ],
+)
+def test_a_value_arrives_with_its_type(hint, value):
+    operations, call = echo_service(hint)
+    assert repr(operations.run(None, json_of(call(value)))) == repr(value)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Many[PositiveInt], [-5]),
+        (Maybe[PositiveInt], -5),
+        (Positive[int], -5),
+        (Sale, {"quantity": -5}),
+        (Order, {"quantities": [-5]}),
+        (Prices, ["x"]),
+        (Receipt, {"amount": "x"}),
+        (Quote, {"discount": "1"}),
+        (Closed, {"count": 1, "typo": 2}),
+        (Fees, {"count": 1, "tip": "x"}),
+    ],
+)
+def test_an_invalid_value_is_refused(hint, value):
+    operations, _ = echo_service(hint)
+    with pytest.raises(Refuse, match="bad_arguments: value"):
+        operations.run(None, json_of({"op": "echo", "value": value}))
+
+
+def test_a_recursive_alias_that_needs_a_conversion_is_rejected():
+    with pytest.raises(TypeError, match="the type alias PriceTree is recursive"):
+        echo_service(PriceTree)
