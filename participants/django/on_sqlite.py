@@ -126,4 +126,20 @@ class _Functions:
         self._db.create_scalar_function(name, function, count, deterministic=deterministic)
 
     def create_aggregate(self, name: str, count: int, kind: Any) -> None:
-        self._db.create_aggregate_function(name, lambda: (kind(), kind.step, kind.finalize), count)
+        self._db.create_aggregate_function(
+            name, lambda: (_Aggregate(kind), _Aggregate.step, _Aggregate.finalize), count
+        )
+
+
+class _Aggregate:
+    """Runs one of Django's aggregates as `sqlite3` does: over no rows, the result is NULL, and `kind` is not asked."""
+
+    def __init__(self, kind: Any) -> None:
+        self._aggregate, self._has_rows = kind(), False
+
+    def step(self, *values: Any) -> None:
+        self._has_rows = True
+        self._aggregate.step(*values)
+
+    def finalize(self) -> Any:
+        return self._aggregate.finalize() if self._has_rows else None

@@ -7,7 +7,7 @@ from decimal import Decimal
 
 import django.db
 from django.db import connections, models, transaction
-from django.db.models import Avg, Count, F, Max, StdDev, Sum, Value
+from django.db.models import Avg, Count, F, Max, Q, StdDev, Sum, Value
 from django.db.models.functions import Concat, ExtractYear, Reverse, TruncMonth
 from django.db.models.signals import post_save
 from django.utils.safestring import SafeString
@@ -185,7 +185,13 @@ class OrmInterpreter:
 
     def aggregate(self):
         return self.shows.aggregate(
-            Count("id"), Sum("price"), Avg("free"), StdDev("free"), Max("begins"), Sum("length")
+            Count("id"),
+            Sum("price"),
+            Avg("free"),
+            StdDev("free"),
+            Max("begins"),
+            Sum("length"),
+            of_no_rows=StdDev("free", filter=Q(id__lt=0)),
         )
 
     def annotate(self):
