@@ -46,6 +46,7 @@ async def connect(address: Address, settings: PreparedSettings, *, first: bool =
         autocommit=True,
         client_flag=CLIENT.MULTI_STATEMENTS | CLIENT.SESSION_TRACK,
         program_name="outlast",
+        allow_public_key_retrieval=True,  # MySQL's default authentication needs the server's key if there is no TLS
         connect_timeout=max(1, int(settings.connect_within_s)),
     )
     mark_as_own(connection)
