@@ -13,7 +13,6 @@ all rows that the operation has changed stay locked.
 """
 
 import logging
-import math
 from collections.abc import Sequence
 from functools import partial
 from time import monotonic
@@ -31,6 +30,7 @@ from ..prepared.local_transactions import ENDED_BY_OPERATION, Transactions, Work
 from .branch import MariaDbBranch
 from .connections import Connections
 from .errors import CHANGED, HELD, LOST, NO_SAVEPOINT, code_of, is_loss, refusal, said
+from .idle_timeout import idle_timeout, no_idle_timeout
 from .runner import Runner
 from .session import Session
 from .settings import MariaDbSettings
@@ -93,7 +93,7 @@ class MariaDbTransactions(Transactions):
         Raises `Unavailable` if the outcome is unknown, and `Refuse` if the operation had already ended the transaction.
         """
         try:
-            await session.script("RELEASE SAVEPOINT outlast", *changes, _no_idle_timeout(session), "COMMIT")
+            await session.script("RELEASE SAVEPOINT outlast", *changes, no_idle_timeout(session), "COMMIT")
         except (asyncmy.errors.MySQLError, *LOST) as error:
             if is_loss(error) or session.failed_at == len(changes) + 2:
                 # The commit may have happened, or may still happen. Only a later query can tell.
@@ -113,7 +113,7 @@ class _Plain:
 
     async def begin(self, session: Session) -> None:
         """Begins the transaction. Raises `KeyTaken` if the row is not in the expected state."""
-        limit = f"SET SESSION {session.flavor.idle_timeout} = {math.ceil(self._settings.work_within_s) + 1}"
+        limit = idle_timeout(session, self._settings)
         began_s = monotonic()
         try:
             changed = await session.begin(limit, "START TRANSACTION", "SAVEPOINT outlast", *filter(None, [self._take]))
@@ -131,12 +131,7 @@ class _Plain:
 
     async def roll_back(self, session: Session) -> None:
         """Rolls back the transaction."""
-        await session.script(_no_idle_timeout(session), "ROLLBACK")
-
-
-def _no_idle_timeout(session: Session) -> str:
-    """Removes the idle timeout, because the connection may next be used to hold a prepared branch."""
-    return f"SET SESSION {session.flavor.idle_timeout} = {session.flavor.no_idle_timeout}"
+        await session.script(no_idle_timeout(session), "ROLLBACK")
 
 
 def _has_ended(key: BranchId) -> Refuse:

@@ -41,6 +41,7 @@ from .errors import (
     said,
     unavailable,
 )
+from .idle_timeout import idle_timeout, no_idle_timeout
 from .ignored_rollbacks import RollbackCounter
 from .names import Xid, text, xid_of
 from .runner import Runner, operation_failed
@@ -62,7 +63,7 @@ class Work:
     async def run(self, message: Prepare, gid: Gid, expires_s: float) -> Vote | None:
         """Runs the operation. See `PreparedDatabase.work`."""
         key = BranchId(message.gid, message.branch)
-        transaction = Xa(key, self._database)
+        transaction = Xa(key, self._database, self._settings)
         try:
             return await self._runner.run(key, expires_s, transaction, partial(self._work, key, message.payload, gid))
         except Refuse as error:
@@ -87,7 +88,7 @@ class Work:
             return ReadOnly(gid=key.gid, branch=key.branch, result=result)
         marker = marker_statements(session.flavor, xid, gid, shown)
         try:
-            await session.script(*marker, f"XA END {xid.sql}", f"XA PREPARE {xid.sql}")
+            await session.script(*marker, no_idle_timeout(session), f"XA END {xid.sql}", f"XA PREPARE {xid.sql}")
         except (asyncmy.errors.MySQLError, *LOST) as error:
             if is_loss(error):
                 # The prepare may have happened, or may still happen. Only a later query can tell.
@@ -102,7 +103,7 @@ class Work:
         values = ", ".join((text(gid.cluster), str(gid.number), text(branch), text(result)))
         keep = f"INSERT INTO outlast_branches(cluster, number, branch, result, state) VALUES ({values}, 'read_only')"  # noqa: S608
         try:
-            await session.script(f"XA END {xid.sql}", f"XA ROLLBACK {xid.sql}", keep)
+            await session.script(no_idle_timeout(session), f"XA END {xid.sql}", f"XA ROLLBACK {xid.sql}", keep)
             session.holds = None
         except (asyncmy.errors.MySQLError, *LOST) as error:
             code = code_of(error)
@@ -113,10 +114,13 @@ class Work:
 
 
 class Xa:
-    """An XA transaction under the branch's name."""
+    """An XA transaction under the branch's name.
 
-    def __init__(self, key: BranchId, database: str) -> None:
-        self._key, self._database = key, database
+    settings: determine the idle timeout. A sandbox has none, because a test may pause in a debugger.
+    """
+
+    def __init__(self, key: BranchId, database: str, settings: MariaDbSettings | None = None) -> None:
+        self._key, self._database, self._settings = key, database, settings
 
     def xid_on(self, session: Session) -> Xid:
         """Returns the transaction's XA name on this connection."""
@@ -125,7 +129,8 @@ class Xa:
     async def begin(self, session: Session) -> None:
         """Begins the transaction, and records that the connection holds it."""
         xid = session.holds = self.xid_on(session)
-        await session.begin(f"XA START {xid.sql}")
+        limits = [] if self._settings is None else [idle_timeout(session, self._settings)]
+        await session.begin(*limits, f"XA START {xid.sql}")
 
     async def roll_back(self, session: Session) -> None:
         """Rolls back the transaction, whatever its state."""
@@ -137,7 +142,7 @@ class Xa:
                 raise
             # A deadlock already rolled back the transaction, or XA END ran before a failed prepare.
         try:
-            await session.script(f"XA ROLLBACK {xid.sql}")
+            await session.script(no_idle_timeout(session), f"XA ROLLBACK {xid.sql}")
         except asyncmy.errors.MySQLError as error:
             if code_of(error) != NO_SUCH_XID:
                 raise

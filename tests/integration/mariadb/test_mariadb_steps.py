@@ -170,6 +170,9 @@ async def test_a_deadlock_undoes_one_step_which_is_done_later(bench):
     assert (await bench.balance("ann"), await bench.balance("bob")) == (102, 102)
 
 
+SHORT_LIMITS = {"work_within_s": 1.3, "statement_within_s": 1.2, "lock_within_s": 1.0, "prune_every_s": 1.3}
+
+
 def take_the_row(socket, database):
     """Returns when ann's row is free, and blocks everything here until then."""
     code = "import asyncio, asyncmy, sys\nasync def main():\n"
@@ -182,8 +185,7 @@ def take_the_row(socket, database):
 
 async def test_a_stalled_participant_holds_no_locks_for_long(each_server, each_database):
     """The server ends its connection, while the whole event loop waits for that."""
-    limits = {"work_within_s": 1.3, "statement_within_s": 1.2, "lock_within_s": 1.0, "prune_every_s": 1.3}
-    bench = await stocked(each_server, each_database, **limits)
+    bench = await stocked(each_server, each_database, **SHORT_LIMITS)
 
     @operations.operation(name := f"stand-still-{uuid.uuid4().hex}")
     async def stand_still(branch: MariaDbBranch) -> None:
@@ -194,6 +196,22 @@ async def test_a_stalled_participant_holds_no_locks_for_long(each_server, each_d
     with contextlib.suppress(Unavailable):  # it is told that its connection is gone sooner or later
         assert isinstance(await do(bench, gid, kind="pivot", op=name), Pending)
     assert await undo(bench, gid) == acked(gid)
+    assert await bench.balance("ann") == 7
+    await emptied(bench)
+
+
+async def test_a_participant_that_stalls_before_its_prepare_holds_no_locks_for_long(each_server, each_database):
+    bench = await stocked(each_server, each_database, **SHORT_LIMITS)
+
+    @operations.operation(name := f"stall-{uuid.uuid4().hex}")
+    async def stall(branch: MariaDbBranch) -> None:
+        await branch.execute("UPDATE account SET balance = balance - 10 WHERE name = 'ann'")
+        take_the_row(each_server.socket, each_database)
+
+    gid = bench.gid()
+    with contextlib.suppress(Unavailable):
+        assert isinstance(await bench.prepare(gid, op=name), Refused)
+    assert await bench.abort(gid) == acked(gid)
     assert await bench.balance("ann") == 7
     await emptied(bench)
 
