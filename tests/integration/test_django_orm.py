@@ -715,7 +715,7 @@ async def test_a_rollback_may_undo_what_helpers_did_for_its_block(box, caplog, m
             transaction.set_rollback(True, box.alias)
 
     async def with_task(branch) -> None:
-        sid = await asyncio.create_task(sync_to_async(transaction.savepoint)(box.alias))
+        sid = await asyncio.create_task(sync_to_async(transaction.savepoint_create)(box.alias))
         await box.tickets.acreate(show_id=1, order="a")
         await sync_to_async(transaction.savepoint_rollback)(sid, box.alias)
 
