@@ -17,9 +17,6 @@ from typing import Any, Final
 from .drivers import PSYCOPG2_METHODS, Observer, observed
 from .patching import Method, beneath_tracers, wrap_method
 
-_SAME_THREAD_POSITION: Final = 3
-"""The index of `check_same_thread` among the arguments of `sqlite3.connect` that follow the database."""
-
 _unwatched: Final = {"psycopg2": "_connect", "sqlite3": "connect"}
 """The function that opens a connection, by module. `psycopg2.connect` calls `_connect`, however it was imported."""
 
@@ -87,7 +84,7 @@ class _Sqlite3Connect:
         if (
             self._is_in_call()
             and type(connection) is self._plain_connection
-            and _is_for_one_thread(arguments, options)
+            and options.get("check_same_thread", True)
             and not _is_temporary(database)
         ):
             connection.set_trace_callback(self._trace)
@@ -96,12 +93,6 @@ class _Sqlite3Connect:
     def __reduce__(self) -> str:
         """Pickles it by name, as a function is."""
         return "connect"
-
-
-def _is_for_one_thread(arguments: tuple[Any, ...], options: dict[str, Any]) -> bool:
-    if len(arguments) > _SAME_THREAD_POSITION:
-        return bool(arguments[_SAME_THREAD_POSITION])
-    return bool(options.get("check_same_thread", True))
 
 
 def _is_temporary(database: Any) -> bool:

@@ -211,7 +211,7 @@ async def test_sqlite3_gives_the_same_results_in_an_operation(postgres_bench, al
         pass
 
     def program(name):
-        with closing(sqlite3.connect(tmp_path / name, 1.0)) as connection:
+        with closing(sqlite3.connect(tmp_path / name, timeout=1.0)) as connection:
             connection.row_factory = sqlite3.Row
             connection.execute("CREATE TABLE t(n UNIQUE)")
             count = connection.executemany("INSERT INTO t VALUES (?)", ((n,) for n in range(3))).rowcount

@@ -11,6 +11,7 @@ import pytest
 from outlast.coordinator.protocol.messages import Done, Pending, Prepared, Refused
 from outlast.participants.manager import Unavailable
 from outlast.participants.mariadb import MariaDbBranch
+from outlast.participants.mariadb.session import Session
 from outlast.participants.operations import Refuse
 from tests.support.mariadb import WITHDRAW, new_server
 from tests.support.mariadb_bench import bench_of_user, breaking_bench, emptied, held, operations, stocked
@@ -260,13 +261,24 @@ async def patience(branch: MariaDbBranch, how: str) -> object:
     return (await branch.one(f"SELECT @@SESSION.{branch.flavor.idle_timeout}"))[0]
 
 
-async def test_a_connection_that_did_a_step_may_keep_a_prepared_branch_for_ever(each_server, each_database):
+async def test_the_idle_timeout_applies_only_while_work_is_running(each_server, each_database, monkeypatch):
     bench = await stocked(each_server, each_database, work_connections=1)
-    usual = b"28800" if each_server.kind == "mysql" else b"0"
+    begin, left_behind = Session.begin, set()
+
+    async def noting_the_timeout(session, *statements):
+        left_behind.add((await session.rows(f"SELECT @@SESSION.{session.flavor.idle_timeout}"))[0][0])
+        return await begin(session, *statements)
+
+    monkeypatch.setattr(Session, "begin", noting_the_timeout)
+    assert isinstance(await bench.prepare(gid := bench.gid()), Prepared)
+    assert await bench.commit(gid) == acked(gid)
     for how in ("refuse", "pass"):
-        answer = await do(bench, bench.gid(), kind="pivot", op="patience", how=how)
-        assert answer.result == b"6" if how == "pass" else isinstance(answer, Refused)
-        assert (await bench.prepare(bench.gid(), op="patience", how="pass")).result == usual
+        branch = await bench.prepare(bench.gid(), op="patience", how=how)
+        step = await do(bench, bench.gid(), kind="pivot", op="patience", how=how)
+        for answer in (branch, step):
+            assert answer.result == b"6" if how == "pass" else isinstance(answer, Refused)
+    assert isinstance(await bench.prepare(bench.gid()), Prepared)
+    assert left_behind == {28800 if each_server.kind == "mysql" else 0}
     await emptied(bench)
 
 
