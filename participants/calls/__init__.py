@@ -26,6 +26,7 @@
     early_failures       raises an alarm for a task that fails before its first statement
     left_tasks           decides whether a task that is still running will use the branch
     variable_loads       reads from bytecode what a function does with its variables
+    lazy_imports         reads a module's global variables, even if they are imported lazily
     rollbacks            notices when the rollback of a block undoes other code's work
     caught_errors        notices a function that catches a lock timeout and returns normally
     unraised_refusals    notices a `Refuse` that is created without `raise`

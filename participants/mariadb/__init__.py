@@ -29,6 +29,7 @@ servers; where this package says MariaDB, it also means MySQL, except for what `
     enlisting           the statements and checks that both kinds of application run
     connection_guard    keeps an application from ending its branch, or from reconnecting in it
     locking_reads       warns where an application's locks protect less than they would in a local transaction
+    idle_timeout        makes the server roll back the unprepared work of a participant that has stalled
     ignored_rollbacks   detects a ROLLBACK whose rejection a stored procedure has swallowed
     deadline            the timeouts with which the server enforces an application's deadline
     visible_cursors     detects a missing `await` on an application's cursor
