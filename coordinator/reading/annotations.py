@@ -212,7 +212,7 @@ def has_expanded_fields(kind: type) -> bool:
 @cache
 def extra_items_of(kind: Any) -> Any:
     """The type of a TypedDict's undeclared items: `Never` if it is closed, and `NoExtraItems` if it does not say."""
-    if not typing.is_typeddict(kind):
+    if not hasattr(kind, "__extra_items__"):  # `is_typeddict` would miss the TypedDict of `typing_extensions`
         return typing.NoExtraItems
     if kind.__closed__:
         return typing.Never

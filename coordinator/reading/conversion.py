@@ -26,6 +26,7 @@ from collections.abc import (
 from collections.abc import (
     Set as AbstractSet,
 )
+from contextlib import suppress
 from contextvars import ContextVar
 from decimal import Decimal
 from enum import Enum
@@ -119,7 +120,7 @@ class Converter:
             except (TypeError, NameError) as error:
                 if not lenient:
                     raise TypeError(str(error)) from error
-                if typing.is_typeddict(kind) or any(map(dataclasses.is_dataclass, (kind, *parts))):
+                if typing.is_typeddict(kind) or is_alias(kind) or any(map(dataclasses.is_dataclass, (kind, *parts))):
                     _warn_of_plain_json(str(hint) if parts else describe(hint), str(error))
                 self.unchanged.update(_PLAIN[Any][1])
                 return
@@ -188,11 +189,19 @@ def _with_msgspec(hint: Any) -> Callable[[Any], Any]:
         return partial(enum_member, hint)  # msgspec supports no other values, such as Decimals
     if typing.get_origin(hint) is Literal and any(isinstance(each, Enum) for each in typing.get_args(hint)):
         return partial(enum_member, typing.get_args(hint))
-    if _is_misread(hint) and (conversion := _generic_part_by_part(hint)) is not None:
+    if _has_misread_generic(hint) and (conversion := _generic_part_by_part(hint)) is not None:
         return conversion
+    if _has_unsupported_fields(hint):
+        with suppress(TypeError):  # for a field that only msgspec supports; msgspec reports any other problem below
+            if (conversion := _part_by_part(hint)) is not None:
+                return conversion
     try:
         described = msgspec.inspect.type_info(hint)
         msgspec.json.Decoder(hint)  # raises TypeError for a union whose members it cannot tell apart
+    except RecursionError:
+        raise TypeError(
+            "a recursive type alias may contain only JSON's own types. For others, use a class that refers to itself"
+        ) from None
     except (TypeError, AssertionError) as error:  # its assertion fails for a class based on a generic Protocol
         if (conversion := _part_by_part(hint)) is None:
             raise TypeError(str(error) or "msgspec cannot inspect this type") from error
@@ -204,15 +213,11 @@ def _with_msgspec(hint: Any) -> Callable[[Any], Any]:
     return partial(_by_msgspec, hint)
 
 
-def _is_misread(hint: Any) -> bool:
-    """Whether msgspec would convert a class anywhere in `hint` incorrectly or incompletely."""
-    members = [member for union in unions_in(hint) for member in union]
-    classes = [kind for kind in map(class_of, members) if isinstance(kind, type)]
-    return (
-        _has_misread_generic(hint)
-        or any(map(_relies_on_defaults, members))
-        or any(has_expanded_fields(kind) or extra_items_of(kind) is not typing.NoExtraItems for kind in classes)
-    )
+def _has_unsupported_fields(hint: Any) -> bool:
+    """Whether a class anywhere in `hint` uses an alias or a TypedDict option, which msgspec applies only in part."""
+    kinds = [class_of(member) for union in unions_in(hint) for member in union]
+    classes = [kind for kind in kinds if isinstance(kind, type)]
+    return any(has_expanded_fields(kind) or extra_items_of(kind) is not typing.NoExtraItems for kind in classes)
 
 
 def _relies_on_defaults(hint: Any) -> bool:
@@ -230,9 +235,13 @@ def _relies_on_defaults(hint: Any) -> bool:
 def _has_misread_generic(hint: Any) -> bool:
     """Whether msgspec would apply the wrong type arguments, or none, to a class anywhere in `hint`.
 
-    It does so for the inherited fields of a generic TypedDict, and for a Pydantic `Model[T]` in a generic class.
+    It does so for the inherited fields of a generic TypedDict, and for a Pydantic `Model[T]` in a generic class. It
+    also ignores the defaults of type parameters.
     """
-    classes = [class_of(member) for union in unions_in(hint) for member in union]
+    members = [member for union in unions_in(hint) for member in union]
+    if any(map(_relies_on_defaults, members)):
+        return True
+    classes = list(map(class_of, members))
     bases = [base for kind in classes for base in getattr(kind, "__orig_bases__", ())]
     if any(typing.is_typeddict(typing.get_origin(base)) for base in bases):
         return True

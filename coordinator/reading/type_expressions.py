@@ -14,7 +14,8 @@ _SELF_REFERENCE: Final = sentinel("_SELF_REFERENCE")
 def expanded(hint: Any, *, include_extras: bool = True, within: tuple[Any, ...] = ()) -> Any:
     """`hint` without aliases and `ReadOnly`, at every depth. Returns `hint` itself if it has neither.
 
-    Where an alias refers to itself, the reference becomes `Any`. Raises `TypeError` if that would skip a conversion.
+    In a recursive alias of JSON's own types, the inner references become `Any`. Other recursive aliases are kept,
+    because their inner values need a conversion.
 
     include_extras: keep the metadata of `Annotated`.
     within: the aliases that are being expanded.
@@ -26,19 +27,21 @@ def expanded(hint: Any, *, include_extras: bool = True, within: tuple[Any, ...] 
     if any(alias is each for each in within):
         return _SELF_REFERENCE
     rebuilt = _rebuilt(hint, lambda part: expanded(part, include_extras=include_extras, within=within))
-    # Only the library that reads an alias can resolve the quoted names in it, as in Pydantic's `JsonValue`.
-    if not is_alias(alias) or is_quoted(alias.__value__):
+    if not is_alias(alias) or not _is_expandable(alias):
         return rebuilt
     value = substituted(alias.__value__, bound_variables(alias.__type_params__, typing.get_args(rebuilt)))
     value = expanded(value, include_extras=include_extras, within=(*within, alias))
     if within or (ended := substituted(value, {_SELF_REFERENCE: Any})) is value:
         return value
-    if not _is_json(ended):
-        raise TypeError(
-            f"the type alias {alias.__name__} is recursive, so it may contain only JSON's own types. For other types, "
-            "use a dataclass that refers to itself"
-        )
-    return ended
+    return ended if _is_json(ended) else hint
+
+
+def _is_expandable(alias: Any) -> bool:
+    """Other aliases are left to the library that reads them, such as Pydantic's `JsonValue`, which has quoted names."""
+    try:
+        return not is_quoted(alias.__value__) and all(type(each) is typing.TypeVar for each in alias.__type_params__)
+    except NameError:  # it names something that is imported only for type checkers
+        return False
 
 
 def is_alias(hint: Any) -> bool:
