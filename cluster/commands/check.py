@@ -95,7 +95,7 @@ def check(arguments: argparse.Namespace) -> int:
     return _conclude(report)
 
 
-def _target(arguments: argparse.Namespace) -> Target:
+def _target(arguments: argparse.Namespace) -> "Target":
     from ..conformance.target import Target, number_from, output_of
 
     try:
@@ -163,7 +163,7 @@ class _Progress:
         print("\r\x1b[K" if self._is_live else "", file=sys.stderr, flush=True)
 
 
-async def _run(target: Target) -> Report:
+async def _run(target: "Target") -> "Report":
     from ..conformance.run import check
 
     stop, progress = asyncio.Event(), _Progress()
@@ -181,7 +181,7 @@ async def _run(target: Target) -> Report:
         progress.clear()
 
 
-def _conclude(report: Report) -> int:
+def _conclude(report: "Report") -> int:
     if report.left_prepared:
         complain(
             f"{', '.join(report.left_prepared)} may still be prepared and hold locks: once the participant works, run "

@@ -41,7 +41,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 @pytest.fixture
-def outlast_cluster(transactional_db: None) -> Iterator[Cluster]:  # noqa: ARG001  # sets up the databases
+def outlast_cluster(transactional_db: None) -> "Iterator[Cluster]":  # noqa: ARG001  # sets up the databases
     """Run a node and all services on the test databases. `outlast_cluster.settle()` waits for sagas and events."""
     from .testing import local_cluster
 

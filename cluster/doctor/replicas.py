@@ -61,7 +61,7 @@ class ReplicaFacts:
         return bool(self.channels) or not {_RECEIVER, _APPLIER, _IN_MYSQL}.isdisjoint(self.threads)
 
 
-async def look(session: Session) -> ReplicaFacts:
+async def look(session: "Session") -> ReplicaFacts:
     """Collect the facts from a server, which need not be a replica. Raises the driver's errors."""
     import asyncmy.errors
 

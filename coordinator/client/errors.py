@@ -106,7 +106,7 @@ class TransactionAborted(Definite):
     While `tries_left` is above 0, retry with the same key. Use a new key only after that, or both could commit.
     """
 
-    def __init__(self, result: TransactionResult) -> None:
+    def __init__(self, result: "TransactionResult") -> None:
         super().__init__(f"{result.gid} aborted: {result.reason or 'no reason given'}", code="aborted")
         self.result = result
         self.reason = result.reason

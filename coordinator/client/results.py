@@ -171,7 +171,7 @@ class TransactionResult:
                 return branch
         raise KeyError(name)
 
-    def result[R](self, call: TypedBranch[R] | TypedStep[R]) -> R:
+    def result[R](self, call: "TypedBranch[R] | TypedStep[R]") -> R:
         """The result of a typed branch or step, as the type that its operation declares.
 
         Raises `TransactionAborted`, or `LookupError` if the transaction is undecided, the step has not finished, or

@@ -154,7 +154,7 @@ class ApplicationTransaction:
 
     def __init__(
         self,
-        client: Client,
+        client: "Client",
         *,
         timeout_s: float,
         key: str | None,

@@ -46,7 +46,7 @@ class Staged:
     """A backup that is still arriving: the count and digest of its pieces so far, and the ledger decoded from them."""
 
     restore: str
-    ledger: Ledger
+    ledger: "Ledger"
     count: int = 0
     digest: bytes = NO_DIGEST
 
@@ -68,7 +68,7 @@ class Restored:
         self.dropped: set[int] = set()
         self.staged: Staged | None = None
 
-    def apply(self, ledger: Ledger, header: Header, entry: RestoreEntry) -> Applied:
+    def apply(self, ledger: "Ledger", header: Header, entry: RestoreEntry) -> Applied:
         """Apply an entry that is committed, and not fenced."""
         match entry:
             case CopyPiece():
@@ -86,7 +86,7 @@ class Restored:
 
     # -------------------------------------------------------------------------------------------- the backup
 
-    def _stage(self, ledger: Ledger, entry: CopyPiece) -> Applied:
+    def _stage(self, ledger: "Ledger", entry: CopyPiece) -> Applied:
         """Decode each piece as it arrives, so that installing the backup is instant."""
         if entry.index == 0:
             self.staged = Staged(entry.restore, ledger.beside())
@@ -103,7 +103,7 @@ class Restored:
         staged.digest = chained(staged.digest, entry.data)
         return Applied(entry=entry, verdict=Verdict.APPLIED)
 
-    def _install(self, ledger: Ledger, header: Header, entry: CopyInstalled) -> Applied:
+    def _install(self, ledger: "Ledger", header: Header, entry: CopyInstalled) -> Applied:
         staged = self.staged
         if staged is not None and staged.restore != entry.restore:
             return Applied(entry=entry, verdict=Verdict.UNCHANGED, detail="another restore has begun")
@@ -130,7 +130,7 @@ class Restored:
 
     # -------------------------------------------------------------------------------------------- reconciliation
 
-    def _reconcile(self, ledger: Ledger, header: Header, entry: Reconciled) -> Applied:
+    def _reconcile(self, ledger: "Ledger", header: Header, entry: Reconciled) -> Applied:
         gid = ledger.own_gid(entry.gid)
         if gid is None or self.lost is None or gid.number > self.lost.high:
             return Applied(entry=entry, verdict=Verdict.UNCHANGED)
@@ -152,7 +152,7 @@ class Restored:
             return Applied(entry=entry, verdict=Verdict.UNCHANGED, txn=before)
         return _store(ledger, entry, gid.number, after)
 
-    def _note_lost(self, ledger: Ledger, entry: LostRangeNoted) -> Applied:
+    def _note_lost(self, ledger: "Ledger", entry: LostRangeNoted) -> Applied:
         lost = self.lost
         if lost is None:
             return Applied(entry=entry, verdict=Verdict.UNCHANGED)
@@ -185,7 +185,7 @@ class Restored:
         pieces = staged.ledger.snapshot() if staged.count else _no_pieces
         return {"staged": [staged.restore, staged.count, staged.digest]}, pieces
 
-    def feed(self, name: object, value: Any, beside: Callable[[], Ledger]) -> bool:
+    def feed(self, name: object, value: Any, beside: "Callable[[], Ledger]") -> bool:
         """Decode the snapshot section `name` if it belongs to a restore, and return whether it does.
 
         `beside` creates the ledger for a staged backup. Raises `Malformed`, `NeedsNewer`, or a built-in error for a
@@ -220,7 +220,7 @@ def _no_pieces() -> Iterator[bytes]:
     return iter(())
 
 
-def _first_lost(copy: Ledger) -> int:
+def _first_lost(copy: "Ledger") -> int:
     """The lowest number that is missing or undecided in the backup. Sagas are reconciled regardless of the range."""
     newest = copy.newest()
     after = max(0 if newest is None else newest.number + 1, copy.floor + 1, first_of(copy.epoch))
@@ -228,7 +228,7 @@ def _first_lost(copy: Ledger) -> int:
     return min([after, *undecided, *([] if copy.lost is None else [copy.lost.low])])
 
 
-def _drop_without_outcome(ledger: Ledger, header: Header, number: int, txn: Transaction) -> None:
+def _drop_without_outcome(ledger: "Ledger", header: Header, number: int, txn: Transaction) -> None:
     """Remove a transaction that ended after the backup. Its key stays taken, because it may have committed."""
     ledger.drop(number)
     if ledger.level >= DROPPED_SAGAS and ledger.lost is not None and number not in ledger.lost:
@@ -239,7 +239,7 @@ def _drop_without_outcome(ledger: Ledger, header: Header, number: int, txn: Tran
         ledger.outlines.add_lost(number, key, header.at)
 
 
-def _catch_up(ledger: Ledger, header: Header, entry: Reconciled, number: int, before: Transaction) -> Applied:
+def _catch_up(ledger: "Ledger", header: Header, entry: Reconciled, number: int, before: Transaction) -> Applied:
     """Bring a saga from the backup up to date, or drop it if it has ended with an unknown outcome."""
     if before.ended_at is not None:
         return Applied(entry=entry, verdict=Verdict.UNCHANGED, txn=before)
@@ -254,7 +254,7 @@ def _catch_up(ledger: Ledger, header: Header, entry: Reconciled, number: int, be
     return _store(ledger, entry, number, caught_up(rebased, entry, header))
 
 
-def _find_saga(ledger: Ledger, header: Header, entry: Reconciled, gid: Gid) -> Applied:
+def _find_saga(ledger: "Ledger", header: Header, entry: Reconciled, gid: Gid) -> Applied:
     """Store a saga that the backup lacks, with the steps that its participants have on record."""
     names = {plan.name for plan in entry.branches}
     if entry.decision is None or len(names) != len(entry.branches):
@@ -268,7 +268,7 @@ def _find_saga(ledger: Ledger, header: Header, entry: Reconciled, gid: Gid) -> A
     return _store(ledger, entry, gid.number, txn)
 
 
-def _find(ledger: Ledger, header: Header, entry: Reconciled, gid: Gid) -> Applied:
+def _find(ledger: "Ledger", header: Header, entry: Reconciled, gid: Gid) -> Applied:
     """Store a transaction that the backup lacks. Its participants' records are all that will ever be known of it."""
     votes = {vote.branch: vote.vote for vote in entry.votes}
     names = [plan.name for plan in entry.branches]
@@ -288,7 +288,7 @@ def _find(ledger: Ledger, header: Header, entry: Reconciled, gid: Gid) -> Applie
     return _store(ledger, entry, gid.number, txn)
 
 
-def _store(ledger: Ledger, entry: Reconciled, number: int, txn: Transaction) -> Applied:
+def _store(ledger: "Ledger", entry: Reconciled, number: int, txn: Transaction) -> Applied:
     if entry.hazard:
         txn = with_changes(txn, hazard=True)
     ledger.store(number, txn)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from .conversion import Converter
 
 
-def convert_list(items: Converter, value: Any) -> Any:
+def convert_list(items: "Converter", value: Any) -> Any:
     """Converts the items of a list."""
     if type(value) is not list:
         return NotImplemented
@@ -24,7 +24,7 @@ def convert_list(items: Converter, value: Any) -> Any:
     return [convert_part(items, each, index) for index, each in enumerate(value)]
 
 
-def convert_dict(keys: Converter, items: Converter, value: Any) -> Any:
+def convert_dict(keys: "Converter", items: "Converter", value: Any) -> Any:
     """Converts the keys and values of a dict."""
     if type(value) is not dict:
         return NotImplemented
@@ -41,7 +41,7 @@ def convert_dict(keys: Converter, items: Converter, value: Any) -> Any:
     return with_aliases
 
 
-def _key(keys: Converter, key: str) -> Any:
+def _key(keys: "Converter", key: str) -> Any:
     """Converts the name of a field, which is a string even if the key was a number."""
     try:
         return keys.convert(key)
@@ -52,7 +52,7 @@ def _key(keys: Converter, key: str) -> Any:
             raise Mismatch(f"has the key {key!r:.60}, which {mismatch.problem}") from None
 
 
-def convert_part(converter: Converter, value: Any, key: str | int) -> Any:
+def convert_part(converter: "Converter", value: Any, key: str | int) -> Any:
     """Converts one field or item, and adds its name or index to the path of a `Mismatch`."""
     try:
         return converter.convert(value)
@@ -60,12 +60,12 @@ def convert_part(converter: Converter, value: Any, key: str | int) -> Any:
         raise Mismatch(mismatch.problem, path_step(key) + mismatch.path) from None
 
 
-def convert_iterable(items: Converter, value: Any) -> Any:
+def convert_iterable(items: "Converter", value: Any) -> Any:
     """Converts the items of a list. A string or a dict is already an iterable of strings."""
     return value if type(value) in (str, dict) and str in items.unchanged else convert_list(items, value)
 
 
-def convert_collection(kind: type, items: Converter, value: Any) -> Any:
+def convert_collection(kind: type, items: "Converter", value: Any) -> Any:
     """Converts a list to a `kind`, such as a set, whose items all have the same type."""
     if type(value) is not list:
         return NotImplemented
@@ -76,7 +76,7 @@ def convert_collection(kind: type, items: Converter, value: Any) -> Any:
         raise Mismatch(f"is invalid: {error}") from error
 
 
-def convert_tuple(items: Sequence[Converter], value: Any) -> Any:
+def convert_tuple(items: "Sequence[Converter]", value: Any) -> Any:
     """Converts a list to a tuple of fixed length."""
     if type(value) is not list:
         return NotImplemented

@@ -164,7 +164,7 @@ class MariaDbBranch(Publishes):
         return changed, rows
 
     @overload
-    def session(self) -> AbstractAsyncContextManager[AsyncSession]: ...
+    def session(self) -> "AbstractAsyncContextManager[AsyncSession]": ...
     @overload
     def session[S: AsyncSession](self, factory: Callable[..., S]) -> AbstractAsyncContextManager[S]: ...
     @block
@@ -179,13 +179,13 @@ class MariaDbBranch(Publishes):
 
         return session_on(self.session_connection(), factory)
 
-    def session_connection(self) -> AsyncmyConnection:
+    def session_connection(self) -> "AsyncmyConnection":
         """Returns what one SQLAlchemy session uses in place of the driver's connection."""
         from ..sqlalchemy.operations import AsyncmyConnection
 
         return AsyncmyConnection(self, self._runs)
 
-    def synchronous(self, bridge: Bridge) -> SyncMariaDbBranch:
+    def synchronous(self, bridge: "Bridge") -> SyncMariaDbBranch:
         """Returns the branch for a plain function."""
         return SyncMariaDbBranch(self, BranchId(self.gid, self.branch), bridge)
 

@@ -62,7 +62,7 @@ class ReplicationStatus(NamedTuple):
     skips_wait: str | None = None
 
 
-async def replication_status(session: Session, *, is_semi_sync: bool) -> ReplicationStatus:
+async def replication_status(session: "Session", *, is_semi_sync: bool) -> ReplicationStatus:
     """Queries the server, on which semi-synchronous replication is enabled or not. Raises the driver's errors."""
     ((appliers, replicas),) = await session.rows(_THREADS + session.flavor.quietly)
     # As a column of the query above, this variable would read as 0 on MariaDB 10.11 even when it is on.
@@ -75,7 +75,7 @@ async def replication_status(session: Session, *, is_semi_sync: bool) -> Replica
     return status._replace(has_fallen_back=not state.is_active, skips_wait=state.skips_wait)
 
 
-async def semi_sync_state(session: Session) -> SemiSync:
+async def semi_sync_state(session: "Session") -> SemiSync:
     """Queries a server on which semi-synchronous replication is enabled. Raises the driver's errors."""
     variables = await session.rows("SHOW GLOBAL VARIABLES WHERE Variable_name IN %s", (_WAIT_VARIABLES,))
     skips_wait = next((str(name) for name, value in variables if str(value) == "OFF"), None)

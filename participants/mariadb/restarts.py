@@ -77,7 +77,7 @@ class Restarts:
         self._looked, self._look_at_s = "", 0.0
         self._looking = asyncio.Lock()
 
-    async def holder(self, session: Session) -> Holder | None:
+    async def holder(self, session: "Session") -> Holder | None:
         """Returns None once no older branch remains, or one of them after `within_s`. Raises the driver's errors."""
         if session.server in self._settled:
             return None
@@ -89,7 +89,7 @@ class Restarts:
             await asyncio.sleep(_EVERY_S)
         return None
 
-    async def is_decided(self, session: Session) -> bool:
+    async def is_decided(self, session: "Session") -> bool:
         """Returns whether no older branch remains. Callers share a periodic query. Raises the driver's errors."""
         async with self._looking:
             now_s = asyncio.get_running_loop().time()

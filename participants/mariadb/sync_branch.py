@@ -25,20 +25,20 @@ class SyncMariaDbBranch(SyncBranch["MariaDbBranch"]):
         """The AUTO_INCREMENT value of the latest INSERT or REPLACE, or 0 if it had none, as in the drivers."""
         return self.async_branch.lastrowid
 
-    def execute(self, sql: str, parameters: Parameters = ()) -> int:
+    def execute(self, sql: str, parameters: "Parameters" = ()) -> int:
         """Runs one statement and returns the number of rows that it changed. Raises the driver's errors."""
         return self._statement(self.async_branch.execute, sql, parameters)
 
-    def fetch(self, sql: str, parameters: Parameters = ()) -> list[tuple[Any, ...]]:
+    def fetch(self, sql: str, parameters: "Parameters" = ()) -> list[tuple[Any, ...]]:
         """Runs a query and returns all its rows."""
         return self._statement(self.async_branch.fetch, sql, parameters)
 
-    def one(self, sql: str, parameters: Parameters = ()) -> tuple[Any, ...] | None:
+    def one(self, sql: str, parameters: "Parameters" = ()) -> tuple[Any, ...] | None:
         """Runs a query and returns its first row, or None if there are no rows."""
         return self._statement(self.async_branch.one, sql, parameters)
 
     @overload
-    def session(self) -> AbstractContextManager[Session]: ...
+    def session(self) -> "AbstractContextManager[Session]": ...
     @overload
     def session[S: Session](self, factory: Callable[..., S]) -> AbstractContextManager[S]: ...
     def session(self, factory: Any = None) -> AbstractContextManager[Any]:

@@ -7,6 +7,7 @@ Besides the operation's own statements, a successful branch sends:
     XA COMMIT <xid> (`decisions`)                             one round trip, one sync
 
 All of these use one connection, which holds the branch and is kept aside until the decision (`kept_connections`).
+The first round trip also sets the `idle_timeout`, and the second clears it.
 
 If a branch runs only plain SELECTs and the session's write counters are unchanged, the branch is rolled back and
 recorded as read-only. MySQL also counts writes to a query's internal temporary tables; such a branch is prepared.

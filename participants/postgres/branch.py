@@ -175,7 +175,7 @@ class PostgresBranch(Publishes):
         return watched(prepared, self._savepoints)
 
     @overload
-    def session(self) -> AbstractAsyncContextManager[AsyncSession]: ...
+    def session(self) -> "AbstractAsyncContextManager[AsyncSession]": ...
     @overload
     def session[S: AsyncSession](self, factory: Callable[..., S]) -> AbstractAsyncContextManager[S]: ...
     @block
@@ -188,13 +188,13 @@ class PostgresBranch(Publishes):
 
         return session_on(self.session_connection(), factory)
 
-    def session_connection(self) -> AsyncpgConnection:
+    def session_connection(self) -> "AsyncpgConnection":
         """Returns what one SQLAlchemy session uses in place of the driver's connection."""
         from ..sqlalchemy.operations import AsyncpgConnection
 
         return AsyncpgConnection(self, self._connection, self._savepoints, self._isolation_level)
 
-    def synchronous(self, bridge: Bridge) -> SyncPostgresBranch:
+    def synchronous(self, bridge: "Bridge") -> SyncPostgresBranch:
         """Returns the branch for a plain function."""
         return SyncPostgresBranch(self, BranchId(self.gid, self.branch), bridge)
 

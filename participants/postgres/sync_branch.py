@@ -64,7 +64,7 @@ class SyncPostgresBranch(SyncBranch["PostgresBranch"]):
         return self._block("transaction", lambda: _Savepoint(self))
 
     @overload
-    def session(self) -> AbstractContextManager[Session]: ...
+    def session(self) -> "AbstractContextManager[Session]": ...
     @overload
     def session[S: Session](self, factory: Callable[..., S]) -> AbstractContextManager[S]: ...
     def session(self, factory: Any = None) -> AbstractContextManager[Any]:
@@ -91,7 +91,7 @@ class _Savepoint(AbstractContextManager[None]):
         self._branch.run_directly(lambda _: self._block.__aexit__(*error))
 
     @staticmethod
-    async def _entered(branch: PostgresBranch) -> Any:
+    async def _entered(branch: "PostgresBranch") -> Any:
         block = branch.transaction()
         await block.__aenter__()
         return block

@@ -32,7 +32,7 @@ def make_session(factory: Any, bind: Connection, block: SessionBlock) -> BranchS
     return _branch_class(kind)(bind=bind, block=block, **options)
 
 
-def make_async_session(factory: Any, bind: AsyncConnection, block: SessionBlock) -> AsyncSession:
+def make_async_session(factory: Any, bind: "AsyncConnection", block: SessionBlock) -> "AsyncSession":
     """The session of an async function. Call it in a greenlet. Raises `TypeError` for an unsuitable factory."""
     from sqlalchemy.ext.asyncio import AsyncSession  # needs greenlet, which SQLite does not
 

@@ -19,7 +19,7 @@ _log = logging.getLogger(__name__)
 DIALECTS: Final = ("mysql", "mariadb")
 
 
-def dialect_name(flavor: Flavor, address: Address | None) -> str:
+def dialect_name(flavor: "Flavor", address: "Address | None") -> str:
     """The dialect for a server of this kind."""
     name = flavor.name.lower()
     if name == "mysql" or address is None or not address.scheme.startswith("mysql"):

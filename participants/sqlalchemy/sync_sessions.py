@@ -31,7 +31,7 @@ _PSYCOPG_COPIES: Final = frozenset({"copy", "copy_expert", "copy_from", "copy_to
 
 @contextmanager
 def session_through(
-    bridge: Bridge, connection: AsyncpgConnection | AsyncmyConnection, factory: Any
+    bridge: Bridge, connection: "AsyncpgConnection | AsyncmyConnection", factory: Any
 ) -> Iterator[Session]:
     """A session on the connection of an async branch."""
     from .operations import AsyncpgConnection, connect  # needs greenlet, which SQLite does not

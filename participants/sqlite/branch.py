@@ -154,7 +154,7 @@ class SqliteBranch:
         return cursor
 
     def execute_traced(
-        self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: apsw.ExecTracer | None
+        self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: "apsw.ExecTracer | None"
     ) -> Any:
         """Like `execute`, for adapters. `trace` is called before each statement runs."""
         require_sql_text(sql)
@@ -235,7 +235,7 @@ class SqliteBranch:
             self.savepoints.release(name)
 
     @overload
-    def session(self) -> AbstractContextManager[Session]: ...
+    def session(self) -> "AbstractContextManager[Session]": ...
     @overload
     def session[S: Session](self, factory: Callable[..., S]) -> AbstractContextManager[S]: ...
     def session(self, factory: Any = None) -> AbstractContextManager[Any]:

@@ -39,7 +39,7 @@ _functions: Final[WeakKeyDictionary[apsw.Connection, set[tuple[str, int]]]] = We
 class Connection:
     """The part of `sqlite3.Connection` that works inside a branch."""
 
-    def __init__(self, branch: SqliteBranch) -> None:
+    def __init__(self, branch: "SqliteBranch") -> None:
         self.branch = branch
 
     def cursor(self) -> Cursor:

@@ -30,7 +30,7 @@ def key_label(source: int, table: str, column: str, *, is_shared: bool = False) 
     return f"{KEY_PREFIX}{mode.name}:{source}:{table}:{column}"
 
 
-def lock_rows(branch: SqliteBranch, labels: Sequence[str], rows: Collection[Sequence[Value]]) -> int:
+def lock_rows(branch: "SqliteBranch", labels: Sequence[str], rows: Collection[Sequence[Value]]) -> int:
     """Locks the rows that a query has read, and returns the number of its own columns. Raises `Blocked`."""
     width = sum(not label.startswith(KEY_PREFIX) for label in labels)
     sources: dict[str, dict[str, int]] = {}
