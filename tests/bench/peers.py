@@ -89,7 +89,7 @@ async def _dbos(stack: AsyncExitStack, folder: Path, services: Sequence[int]) ->
 
 
 async def _restate(stack: AsyncExitStack, folder: Path, services: Sequence[int]) -> Side:
-    packages = ("@restatedev/restate-server@1.8.1", "@restatedev/restate-sdk@1.14.5")
+    packages = ("@restatedev/restate-server@1.8.1", "@restatedev/restate-sdk@1.18.4")
     _install("npm", "install", "--silent", "--prefix", folder, *packages)
     shutil.copy(Path(__file__).parent / "restate_sagas.mjs", folder)
     node, admin, ingress, port = free_ports(4)
