@@ -9,8 +9,11 @@ either case the node would otherwise start with an empty state.
 
 After a crash, the file may end in a record that was never synced, and therefore never acknowledged. That record is
 truncated with a warning. A damaged record that the snapshot makes unnecessary is skipped. A file with any other damage
-is refused (`solo_file.py` tells these cases apart). A failed write or sync stops the node, because the content of the
-disk is then unknown.
+is refused (`solo_file.py` tells these cases apart).
+
+A failed write or sync stops the node, because the content of the disk is then unknown. The kernel may keep the pages
+that it could not write, and mark them clean. The next process would read them, and append acknowledged commands after a
+hole that only a reboot reveals. Every start therefore rewrites the commands that no snapshot holds.
 """
 
 import asyncio
@@ -185,6 +188,11 @@ class SoloLog(MemoryLog):
                 os.ftruncate(handle, end)
             if end == 0:
                 write_all(handle, HEADER)
+            newest = _checkpoint(search, parsed)
+            # A snapshot is taken only of synced commands. The file does not record how many later ones were synced.
+            synced = 0 if newest is None else newest.position.offset
+            with contextlib.closing(directory.open(LOG_OF_ONE)) as file:  # `handle` can only append
+                file.write(synced, content[synced:end])
             os.fsync(handle)
             sync_folder(self._folder)
             self._term = last_term + 1
@@ -202,7 +210,7 @@ class SoloLog(MemoryLog):
                 snapshots=snapshots,
                 writer=self._writer,
                 appender=self._disk,
-                newest=_checkpoint(search, parsed),
+                newest=newest,
                 settings=self._settings,
                 failed=self._fail,
             )

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from outlast.cluster.replication.log import NotProposed
+from outlast.cluster.replication.log import NotProposed, ProposalUnknown
 from outlast.cluster.replication.offline import has_log, read_committed
 from outlast.cluster.replication.settings import RaftSettings
 from outlast.cluster.replication.solo import SoloLog, SoloLogBroken
@@ -299,3 +299,50 @@ async def test_a_stop_waits_for_a_running_compaction(compacted: Path) -> None:
     async with running(compacted) as log:
         await asyncio.gather(*map(log.propose, COMMANDS[10:12]))
     assert parse((compacted / "commands.log").read_bytes()).base == 9
+
+
+class PageCache:
+    """Imitates Linux, which keeps the pages of a failed sync readable, but never writes them unless they change."""
+
+    def __init__(self, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.path = path
+        self.unwritten: set[int] = set()
+        self._monkeypatch = monkeypatch
+
+    async def fail_to_sync(self, log: SoloLog, command: bytes) -> None:
+        def fail(_handle: int) -> None:
+            raise OSError(errno.EIO, "input/output error")
+
+        start = self.path.stat().st_size
+        with self._monkeypatch.context() as patch:
+            patch.setattr(os, "fdatasync", fail)
+            with pytest.raises(ProposalUnknown):
+                await log.propose(command)
+        self.unwritten = set(range(start, self.path.stat().st_size))
+        assert self.unwritten
+        pwrite = os.pwrite
+
+        def write_again(handle: int, data: bytes, offset: int) -> int:
+            if os.path.samestat(os.fstat(handle), self.path.stat()):
+                self.unwritten -= set(range(offset, offset + len(data)))
+            return pwrite(handle, data, offset)
+
+        self._monkeypatch.setattr(os, "pwrite", write_again)
+
+    def reboot(self) -> None:
+        content = self.path.read_bytes()
+        self.path.write_bytes(bytes(0 if offset in self.unwritten else byte for offset, byte in enumerate(content)))
+
+
+@pytest.mark.parametrize("earlier", [0, 3, 10], ids=["no snapshot", "right after a snapshot", "a trimmed file"])
+async def test_a_restart_after_a_failed_sync_needs_no_reboot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, earlier: int
+) -> None:
+    cache = PageCache(tmp_path / "commands.log", monkeypatch)
+    async with running(tmp_path) as log:
+        await commit(log, COMMANDS[:earlier])
+        await cache.fail_to_sync(log, b"unsynced")
+    async with running(tmp_path, settings=RaftSettings()) as log:
+        await log.propose(b"acknowledged")
+    cache.reboot()
+    assert await state_of(tmp_path) == [*COMMANDS[:earlier], b"unsynced", b"acknowledged"]
