@@ -154,14 +154,24 @@ async def _next[T](found: AsyncIterator[T]) -> T | None:
 class SyncClient:
     """A blocking client for the cluster whose nodes are at `urls`, with the same arguments and methods as `Client`.
 
-    It is thread-safe, and can be created before a process forks. It is closed by `close`, or when the program exits. A
-    call from a thread that runs an event loop raises `RuntimeError`, because it would block that loop.
+    It is thread-safe, can be created before a process forks, and can be pickled for a worker process. It is closed by
+    `close`, or when the program exits. A call from a thread that runs an event loop raises `RuntimeError`, because it
+    would block that loop.
     """
 
     def __init__(self, urls: Sequence[str], **settings: Any) -> None:
         self._make = partial(Client, _consumed(urls), **settings)
         # Create a client right away, so that invalid arguments are reported here.
         self._shares = {os.getpid(): _ProcessState(self._make())}
+
+    def __getstate__(self) -> tuple[dict[str, Any], bool]:
+        """Omits the connections and the thread. `multiprocessing` pickles the arguments of its workers."""
+        return {name: value for name, value in vars(self).items() if name != "_shares"}, self._share.is_closed
+
+    def __setstate__(self, state: tuple[dict[str, Any], bool]) -> None:
+        attributes, is_closed = state
+        vars(self).update(attributes)
+        self._shares = {os.getpid(): _ProcessState(self._make(), is_closed=is_closed)}
 
     @property
     def _share(self) -> _ProcessState:

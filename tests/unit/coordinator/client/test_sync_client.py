@@ -4,6 +4,7 @@ import asyncio
 import gc
 import inspect
 import itertools
+import pickle
 import subprocess
 import sys
 import threading
@@ -339,6 +340,35 @@ def fork():
 async def test_a_forked_child_gets_its_own_client(node, before):
     """And a program ends by itself, although nobody closes the client."""
     assert await ran(FORKS, node.url, *before) == (0, "all is well\n", "")
+
+
+async def test_an_unpickled_client_has_its_own_connections(client):
+    def work():
+        first = client.submit([Branch("stock")], wait="ended")
+        with pickle.loads(pickle.dumps(client)) as other:
+            assert other.get(first.gid) == first
+        assert client.get(first.gid) == first
+        with pytest.raises(RuntimeError, match="this client is closed"):
+            pickle.loads(pickle.dumps(other)).get(first.gid)
+
+    await asyncio.to_thread(work)
+
+
+PROCESS_POOL = """
+import sys
+from concurrent.futures import ProcessPoolExecutor
+from outlast import Branch, SyncClient
+
+with SyncClient([sys.argv[1]]) as client, ProcessPoolExecutor(2) as pool:
+    client.cluster()
+    results = list(pool.map(client.submit, [[Branch("stock", {"n": n})] for n in range(6)]))
+    print(len({txn.gid for txn in results if txn.committed}))
+"""
+
+
+@pytest.mark.slow
+async def test_a_client_can_be_passed_to_a_process_pool(client, node):
+    assert await ran(PROCESS_POOL, node.url) == (0, "6\n", "")
 
 
 @pytest.mark.slow
