@@ -12,12 +12,12 @@ Everything here is synchronous. An `AsyncSession` calls it through `run_sync`.
 """
 # ruff: noqa: SLF001  # see above
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Engine, event
-from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.exc import InvalidRequestError, UnboundExecutionError
 from sqlalchemy.orm import (
     InstanceState,
     Session,
@@ -107,6 +107,7 @@ class JoinedSession:
 
         # With asyncpg this rollback never reaches the database, so the work would be committed after all.
         listen_on(connection, "rollback", rolled_back)
+        listen_on(connection, "set_connection_execution_options", _reject_isolation_level)
         report_lost_savepoints(connection)
         watch_local_settings(connection, lambda: self._commits)
         watch_schema_map(connection, lambda: self._commits)
@@ -227,6 +228,16 @@ def _outside(engine: Any) -> ValueError:
         f"the session would run this statement outside of the transaction, on {engine.url!r}: "
         "enlist that engine with a session of its own"
     )
+
+
+def _reject_isolation_level(connection: Connection, options: Mapping[str, Any]) -> None:
+    """Replaces SQLAlchemy's own error, which advises a commit or a rollback. Neither helps in a branch."""
+    if "isolation_level" in options and connection.in_transaction():
+        raise InvalidRequestError(
+            f"an enlisted session cannot set isolation_level={options['isolation_level']!r}, because the branch's "
+            "transaction has already begun. Remove the option from the session. To choose the branch's isolation "
+            'level, pass it to enlist(), as in isolation="repeatable_read"'
+        )
 
 
 def _bind_of(session: Session) -> Any:

@@ -8,7 +8,7 @@ import asyncpg
 import pytest
 import sqlalchemy
 from sqlalchemy import event, func, select, text
-from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.ext.asyncio import create_async_engine as create
 from sqlalchemy.orm import Session, sessionmaker
@@ -481,6 +481,18 @@ async def test_an_engine_may_have_its_own_isolation(
     assert (await client.get(tx.gid, wait="ended")).committed
     async with AsyncSession(engine) as session:
         assert await names(session) == ["ann", "bob", "cy"]
+
+
+@pytest.mark.parametrize("set_on", ["sessionmaker", "connection"])
+async def test_an_isolation_level_on_the_session_is_explained(
+    bank: Bank, client: Client, engine: AsyncEngine, set_on: str
+) -> None:
+    options = {"execution_options": {"isolation_level": "SERIALIZABLE"}}
+    maker = async_sessionmaker(engine, **(options if set_on == "sessionmaker" else {}))
+    with pytest.raises(InvalidRequestError, match=r"cannot set isolation_level='SERIALIZABLE'.*pass it to enlist"):
+        async with client.transaction() as tx, tx.enlist("bank", maker) as session:
+            await session.connection(**(options if set_on == "connection" else {}))
+    assert tx.result.aborted
 
 
 async def test_an_unsupported_source_is_explained(bank: Bank, client: Client, engine: AsyncEngine) -> None:

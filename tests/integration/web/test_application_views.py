@@ -580,6 +580,9 @@ async def test_a_branch_can_choose_its_isolation_level(shop: Shop) -> None:
         refused = pytest.raises(ValueError, match="isolation must be one of read_committed")
         with refused, shop.client.transaction() as tx, tx.enlist("shop", connection, isolation="snapshot"):
             pytest.fail("there is no such level")
+        too_late = pytest.raises(sqlalchemy.exc.InvalidRequestError, match="pass it to enlist")
+        with too_late, shop.client.transaction() as tx, tx.enlist("shop", engine) as session:
+            session.connection(execution_options={"isolation_level": "SERIALIZABLE"})
 
     with shop.engine() as engine:
         await in_thread(view, engine)
