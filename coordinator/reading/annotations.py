@@ -209,14 +209,23 @@ def has_expanded_fields(kind: type) -> bool:
         return False
 
 
-@cache
-def extra_items_of(kind: Any) -> Any:
+def extra_items_of(hint: Any) -> Any:
     """The type of a TypedDict's undeclared items: `Never` if it is closed, and `NoExtraItems` if it does not say."""
+    kind = class_of(hint)
+    declared = _declared_extra_items(kind)
+    if declared is typing.NoExtraItems or typing.Generic not in kind.__mro__:
+        return declared
+    return substituted(declared, _type_arguments(hint)[kind])
+
+
+@cache
+def _declared_extra_items(kind: Any) -> Any:
+    """Like `extra_items_of`, in terms of the class's own type variables."""
     if not hasattr(kind, "__extra_items__"):  # `is_typeddict` would miss the TypedDict of `typing_extensions`
         return typing.NoExtraItems
     if kind.__closed__:
         return typing.Never
-    inherited = (extra_items_of(class_of(base)) for base in getattr(kind, "__orig_bases__", ()))
+    inherited = map(extra_items_of, getattr(kind, "__orig_bases__", ()))
     declared = (each for each in (kind.__extra_items__, *inherited) if each is not typing.NoExtraItems)
     return expanded(next(declared, typing.NoExtraItems))
 

@@ -345,7 +345,7 @@ def _typed_dict(hint: Any, value: Any) -> Any:
 
 def _extra_items(hint: Any, value: dict[str, Any]) -> dict[str, Any]:
     """Converts the items that a TypedDict does not declare, if it restricts them."""
-    wanted = extra_items_of(class_of(hint))
+    wanted = extra_items_of(hint)
     names = [name for name in value if name not in (fields_in(hint) or ())]
     if wanted is typing.NoExtraItems or not names:
         return {}

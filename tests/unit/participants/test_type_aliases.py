@@ -90,6 +90,14 @@ class MoreFees(Fees):
     pass
 
 
+class Extras[T](TypedDict, extra_items=T):
+    count: int
+
+
+class ListedExtras[T = Decimal](Extras[list[T]]):
+    pass
+
+
 def echo_service(hint):
     operations = Operations("shop")
 
@@ -123,6 +131,10 @@ def echo_service(hint):
         (Closed, {"count": 1}),
         (Fees, {"count": 1, "tip": PRICE}),
         (MoreFees, {"count": 1, "tip": PRICE}),
+        (Extras[Decimal], {"count": 1, "tip": PRICE}),
+        (Extras, {"count": 1, "tip": "any"}),
+        (ListedExtras, {"count": 1, "tips": [PRICE]}),
+        (ListedExtras[timedelta], {"count": 1, "delays": [timedelta(hours=26)]}),
     ],
 )
 def test_a_value_arrives_with_its_type(hint, value, caplog):
@@ -144,6 +156,7 @@ def test_a_value_arrives_with_its_type(hint, value, caplog):
         (Quote, {"discount": "1"}),
         (Closed, {"count": 1, "typo": 2}),
         (Fees, {"count": 1, "tip": "x"}),
+        (Extras[Decimal], {"count": 1, "tip": "x"}),
     ],
 )
 def test_an_invalid_value_is_refused(hint, value):
