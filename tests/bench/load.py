@@ -38,7 +38,7 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._buffer += data
         head, blank, rest = self._buffer.partition(b"\r\n\r\n")
-        if not blank or self._answer is None:
+        if not blank or self._answer is None or self._answer.cancelled():
             return
         length = 0
         for line in head.split(b"\r\n")[1:]:
