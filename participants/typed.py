@@ -1,17 +1,18 @@
 """Connects a registered function to typed calls: its `call`, `undo`, `confirm` and `cancel`, and their types."""
 
 import inspect
-import sys
 import typing
+import weakref
 from collections.abc import Callable, Coroutine
-from functools import update_wrapper
-from types import FunctionType
+from functools import partial, update_wrapper
+from types import FrameType, FunctionType
 from typing import Any, Concatenate, Protocol, overload
 
+from outlast.coordinator.client.discarded_calls import watch_call
 from outlast.coordinator.client.interface import Declaration
 from outlast.coordinator.reading.annotations import alternatives, bare_types, is_pydantic_field
 
-from .calls.dropped import UNSENT_CALL, will_ignore_result
+from .calls.dropped import UNSENT_CALL
 from .calls.running import current_call
 from .calls.started import Started
 from .calls.wrappers import hints_of, signature_of
@@ -63,13 +64,12 @@ class ImplementationDecorator[**P, R](Protocol):
 class _TypedCall(Declaration[..., Any]):
     """An operation's `call` attribute. The name suggests that it runs the operation, but it only builds a branch."""
 
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        request = super().__call__(*args, **kwargs)
+    def _watch(self, request: Any, caller: FrameType) -> None:
+        report = None
         if (call := current_call.get()) is not None:
-            call.latest_request = request
-            if will_ignore_result(sys._getframe(1)):  # noqa: SLF001  # the documented name
-                call.alarm(f"discarded the result of {UNSENT_CALL}", is_loss=True, fails_rehearsal=False)
-        return request
+            call.latest_request = weakref.ref(request)
+            report = partial(call.alarm, f"discarded the result of {UNSENT_CALL}", is_loss=True, fails_rehearsal=False)
+        watch_call(request, self.name, caller, report)
 
 
 def declaration_of(participant: str, name: str, function: Callable[..., Any]) -> Declaration[..., Any]:

@@ -13,14 +13,17 @@ The participant registers its function with `Operations.implement(reserve)`.
 """
 
 import inspect
+import sys
 from collections.abc import Callable, Mapping
 from functools import cached_property
+from types import FrameType
 from typing import Any, overload
 
 from ..reading.annotations import type_hints
 from ..reading.conversion import Converter
 from ..reading.mismatch import Mismatch
 from ..reading.round_trip import written_argument
+from .discarded_calls import watch_call
 from .results import TypedBranch
 
 
@@ -51,8 +54,13 @@ class Declaration[**P, R]:
                 try:
                     arguments[name] = written_argument(converter, value)
                 except Mismatch as error:
-                    raise ValueError(f"{name}{error.path} of {self.name} {error.problem}") from error
-        return TypedBranch(self.participant, {"op": self.name, **arguments}, returns=self._returns)
+                    raise ValueError(f"argument {name}{error.path} of {self.name} {error.problem}") from error
+        request: TypedBranch[R] = TypedBranch(self.participant, {"op": self.name, **arguments}, returns=self._returns)
+        self._watch(request, sys._getframe(1))  # noqa: SLF001  # the documented name
+        return request
+
+    def _watch(self, request: TypedBranch[R], caller: FrameType) -> None:
+        watch_call(request, self.name, caller)
 
     @cached_property
     def _parameters(self) -> Mapping[str, Converter]:

@@ -23,6 +23,10 @@ ANSWER_MARGIN_S: Final = 1.0
 
 _CONNECT_TIMEOUT_S: Final = 1.0
 
+_WRONG_URL: Final = (
+    "; check that the URL has the node's HTTP port, not its Raft port, and uses https if the node has TLS"
+)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeResponse:
@@ -195,7 +199,7 @@ class Sender:
         if isinstance(error, NotAnswered):
             return Failed(f"{url} did not respond within {timeout_s:.3g} s", done=True)
         is_known = self._heard or url.startswith("https")
-        perhaps = "" if is_known else "; if the node uses TLS, its URL must start with https"
+        perhaps = "" if is_known else _WRONG_URL
         hint = self._certificate_hint() if url.startswith("https") else ""
         return Failed(f"{url}: {error}{perhaps}{hint}", done=True, gone=isinstance(error, Disconnected))
 

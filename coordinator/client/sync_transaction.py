@@ -76,6 +76,7 @@ class SyncTransaction:
         self._rejected: dict[tuple[str, str], Exception] = {}
         """The errors of rejected sources, by participant and branch, until the block enlists a replacement."""
         self._unentered = UnenteredBlocks("with")
+        transaction.discarded_calls.start()  # the transaction itself has started the watch only in the event loop
         self._unfinished = 0
         """The number of `enlist` blocks that are still open or exited with an exception."""
         # The transaction's own watch is in the event loop, where it cannot see the caller's request.
@@ -171,7 +172,7 @@ class SyncTransaction:
 
     def prepare(self) -> None:
         """Prepares the branches in turn. If one fails, all roll back, and the event loop raises the error."""
-        if (mistake := self._unentered.mistake()) is not None:
+        if (mistake := self._unentered.mistake() or self._transaction.discarded_calls.mistake()) is not None:
             raise mistake
         if self._was_used_elsewhere:
             raise RuntimeError(
@@ -197,6 +198,10 @@ class SyncTransaction:
             self._seen.failure = error
             self.roll_back()
         self._seen.has_hooks = any(work.has_hooks for work in self._works)
+
+    def explain(self, error: BaseException) -> None:
+        """Adds advice to an exception that has left the block, if a misuse of `enlist` has caused it."""
+        self._unentered.explain(error)
 
     def roll_back(self) -> None:
         """Rolls back the branches that are not prepared. A broken connection does not hide the error that led here."""
@@ -247,6 +252,7 @@ def block(wait_for: Wait, transaction: ApplicationTransaction) -> Iterator[SyncT
             tx.prepare()
         except BaseException as error:
             tx.roll_back()  # release the locks right away
+            tx.explain(error)
             if isinstance(error, Exception) and not transaction.left_s:
                 # Act as if the deadline had cancelled the thread, so that `transaction` reports the timeout.
                 raise asyncio.CancelledError from error

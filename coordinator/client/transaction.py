@@ -42,6 +42,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self, cast, run
 
 from ..protocol.transaction import State
 from .adapters import source_of, watch_transaction
+from .discarded_calls import DiscardedCalls
 from .early_responses import ResponseWatch
 from .errors import (
     ClientError,
@@ -80,6 +81,11 @@ _CAUSE_LIMIT: Final = 500
 _OTHER_BRANCHES: Final = (
     "the transaction has branches that this block did not prepare (branches_differ). Another process has probably "
     "begun a transaction with the same idempotency key"
+)
+
+_NOT_ENLISTED: Final = (
+    "The participant did not find the prepared branch in its database. Check that each enlist() names the participant "
+    "that serves the connection's database. A database failover can also lose a prepared branch"
 )
 
 Until = Literal["decided", "ended"]
@@ -179,6 +185,7 @@ class ApplicationTransaction:
         self._branches: dict[str, OpenBranch | None] = {}
         """The branches by name. The value is None while a branch is being opened."""
         self._unentered = UnenteredBlocks("async with")
+        self.discarded_calls = DiscardedCalls()
         self._watch: Any = None
         """Notices a missing `await` on a function that takes this transaction, once the block is entered."""
         self._in_use: set[str] = set()
@@ -249,6 +256,7 @@ class ApplicationTransaction:
         self._deadline = asyncio.timeout_at(self._expires_s)
         await self._deadline.__aenter__()
         self._watch = watch_transaction(self)
+        self.discarded_calls.start()
         self._views = ViewWatch(self.gid, lambda: bool(self._branches))
         self._response = ResponseWatch(self.gid)
         return self
@@ -258,6 +266,7 @@ class ApplicationTransaction:
     ) -> None:
         self._left = True
         self._watch.stop()
+        self.discarded_calls.stop()
         try:
             await self._end(kind, error, trace)
         finally:
@@ -320,6 +329,7 @@ class ApplicationTransaction:
             # The process was frozen, and the database closed the connection before the block could be cancelled.
             raise await self._aborted(self._too_late) from error
         if error is not None:
+            self._unentered.explain(error)
             told = await _finish(self._give_up())
             if not told:
                 error.add_note(f"the abort request for {self.gid} failed; the cluster will abort at the deadline")
@@ -327,7 +337,12 @@ class ApplicationTransaction:
         if self._in_use:
             await _finish(self._give_up())
             raise self._left_early
-        if (mistake := self._unentered.mistake() or self._watch.mistake(has_branches=bool(self._branches))) is not None:
+        mistake = (
+            self._unentered.mistake()
+            or self.discarded_calls.mistake()
+            or self._watch.mistake(has_branches=bool(self._branches))
+        )
+        if mistake is not None:
             await _finish(self._give_up())
             raise mistake
         if self._failure is not None:
@@ -548,7 +563,12 @@ class ApplicationTransaction:
             raise OutcomeUnknown(
                 f"{self.gid} is still {self.result.state}; query it again later", key=self._key, gid=self.gid
             )
-        self.result.raise_for_abort()
+        try:
+            self.result.raise_for_abort()
+        except TransactionAborted as aborted:
+            if (self.result.reason or "").endswith(" refused: not_enlisted"):
+                aborted.add_note(_NOT_ENLISTED)
+            raise
 
     async def _prepare(self) -> None:
         """Prepares all branches at once, and waits for all. Raises the first error, or TimeoutError at the deadline."""

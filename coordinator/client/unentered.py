@@ -32,3 +32,10 @@ class UnenteredBlocks:
                     f"use `{self._statement} tx.enlist(...):`"
                 )
         return None
+
+    def explain(self, error: BaseException) -> None:
+        """Adds advice to the error that results from using a block as if it were the connection."""
+        if not isinstance(error, AttributeError) or error.obj is None:
+            return
+        if any(block() is error.obj for block in self._blocks.values()):
+            error.add_note(f"enlist() returns a context manager: use `{self._statement} tx.enlist(...) as connection:`")

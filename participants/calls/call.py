@@ -363,7 +363,7 @@ def _returned(planned: Call, call: RunningCall, value: object) -> Any:
     # An operation is refused for such a result, but the result of a compensation, confirm or cancel is ignored.
     if isinstance(value, Refuse):
         call.alarm("returned a Refuse instead of raising it", is_loss=True, fails_rehearsal=False)
-    elif value is not None and value is call.latest_request:
+    elif value is not None and call.latest_request is not None and value is call.latest_request():
         call.alarm(f"returned the result of {UNSENT_CALL}", is_loss=True, fails_rehearsal=False)
     elif type(value) in (map, filter):
         what = f"returned a {type(value).__name__} object, which runs nothing until it is iterated: use a for loop"

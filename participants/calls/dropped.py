@@ -19,6 +19,8 @@ from itertools import pairwise
 from types import CodeType, CoroutineType, FrameType
 from typing import Any, Final
 
+from outlast.coordinator.client.ignored_results import ignored_results
+
 from .call_site import CallSite
 from .patching import Method, wrap_method
 
@@ -103,7 +105,7 @@ def site_of_ignored_result() -> CallSite | None:
     `rate_limited(send(message))` before `send` has started.
     """
     frame = dropping_frame()
-    return CallSite(frame) if frame is not None and frame.f_lasti in _ignored_results(frame.f_code) else None
+    return CallSite(frame) if frame is not None and frame.f_lasti in ignored_results(frame.f_code) else None
 
 
 def site_of_tested_result() -> CallSite | None:
@@ -118,29 +120,6 @@ def dropping_frame() -> FrameType | None:
     while frame is not None and frame.f_globals.get("__package__") == __package__:
         frame = frame.f_back
     return frame
-
-
-def will_ignore_result(frame: FrameType) -> bool:
-    """Whether the call that `frame` is making stands alone as a statement."""
-    return discarding_offset(frame) is not None
-
-
-def discarding_offset(frame: FrameType) -> int | None:
-    """The offset of the instruction that will discard the result of such a call. None for any other call."""
-    return _calls_with_ignored_results(frame.f_code).get(frame.f_lasti)
-
-
-@lru_cache(maxsize=256)
-def _calls_with_ignored_results(code: CodeType) -> dict[int, int]:
-    pairs = pairwise(dis.get_instructions(code))
-    return {last.offset: each.offset for last, each in pairs if each.offset in _ignored_results(code)}
-
-
-@lru_cache(maxsize=256)
-def _ignored_results(code: CodeType) -> frozenset[int]:
-    """The offsets of the instructions that discard the result of a call."""
-    pairs = pairwise(dis.get_instructions(code))
-    return frozenset(each.offset for last, each in pairs if each.opname == "POP_TOP" and last.opname.startswith("CALL"))
 
 
 @lru_cache(maxsize=256)

@@ -8,6 +8,7 @@ and tasks find the call through its branch.
 import asyncio
 import logging
 import time
+import weakref
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -97,7 +98,7 @@ class RunningCall:
         self.other_sessions: OtherSessions | None = None
         self.created_started = False
         """The function or one of its helpers has called `Started()`."""
-        self.latest_request: object = None
+        self.latest_request: weakref.ref[object] | None = None
         """The latest result of an operation's `.call()`, which the function may mistake for that operation's result."""
         self.in_batch = False
         """The function handles one of several events that share the branch."""

@@ -2,15 +2,14 @@
 
 import dis
 import sys
-import weakref
 from collections import ChainMap
 from collections.abc import Callable
 from contextvars import ContextVar, Token
-from functools import lru_cache, partial
+from functools import lru_cache
 from types import CodeType, FrameType
 from typing import Final
 
-from .dropped import discarding_offset
+from outlast.coordinator.client.ignored_results import discarding_offset, when_discarded
 
 NOT_RAISED: Final = "created a Refuse without raising it, and kept running: write `raise Refuse(...)`"
 
@@ -23,7 +22,7 @@ class UnraisedRefusals:
 
     def __init__(self, report: Callable[[], object]) -> None:
         self._report: Callable[[], object] | None = report
-        self._suspect: weakref.ref[Exception] | None = None
+        self._suspect: object = None
 
     def __enter__(self) -> None:
         self._token = _current.set(self)
@@ -33,15 +32,11 @@ class UnraisedRefusals:
         _current.reset(self._token)
 
     def suspect(self, refusal: Exception, code: CodeType, offset: int) -> None:
-        """Reports `refusal` if the instruction at `offset`, which discards a call's result, destroys it.
+        """Reports `refusal` if the instruction at `offset`, which discards a call's result, destroys it."""
+        self._suspect = when_discarded(refusal, code, offset, self._discarded)
 
-        That distinguishes `Refuse(reason)` from a statement such as `errors.extend(map(Refuse, reasons))`.
-        """
-        self._suspect = weakref.ref(refusal, partial(self._destroyed, code, offset))
-
-    def _destroyed(self, code: CodeType, offset: int, _reference: object) -> None:
-        frame = sys._getframe().f_back  # noqa: SLF001  # the documented name
-        if self._report is not None and frame is not None and frame.f_code is code and frame.f_lasti == offset:
+    def _discarded(self) -> None:
+        if self._report is not None:
             self._report()
 
 

@@ -250,6 +250,7 @@ def returns_the_call(_branch):
 def keeps_the_call(_branch):
     plan = [pay.call(times=1)]
     plan.append(pay.call())
+    plan.extend(map(pay.call, [1, 2]))
 
 
 @on("sqlite")

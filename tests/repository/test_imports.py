@@ -55,6 +55,7 @@ VOCABULARY = frozenset(
         *("coordinator.telemetry.printing", "coordinator.serving.tls", "coordinator.serving.large_work"),
         *("coordinator.telemetry.logs", "coordinator.telemetry.process_metrics", "coordinator.telemetry.tracing"),
         *("coordinator.serving.compression", "coordinator.client.interface", "coordinator.client.coroutines"),
+        *("coordinator.client.discarded_calls", "coordinator.client.ignored_results"),
     }
 )
 DATABASES = ("participants.sqlite", "participants.postgres", "participants.mariadb")

@@ -296,7 +296,7 @@ CHANGING = [
 
 @pytest.mark.parametrize(("hint", "value", "problem"), CHANGING)
 def test_a_value_that_would_change_fails_where_it_leaves(hint, value, problem):
-    with pytest.raises(ValueError, match=f"^value{problem}"):
+    with pytest.raises(ValueError, match=f"^argument value{problem}"):
         service(hint)[1](value)
     for types in ({"returns": hint}, {"done": hint, "participant": ""}):
         with pytest.raises(Refuse, match=f"bad_result: result{problem}"):

@@ -146,6 +146,20 @@ async def test_synchronous_enlist_without_with_aborts(client: Client, node: Runn
     assert (await client.get(gids[0])).aborted
 
 
+async def test_using_a_block_as_the_connection_is_explained(client: Client, node: RunningNode) -> None:
+    with pytest.raises(AttributeError, match=r"use `async with tx.enlist\(...\) as connection:`"):
+        async with client.transaction() as tx:
+            connection = tx.enlist("orders", Source())
+            connection.execute()
+
+    def work() -> None:
+        with SyncClient([node.url]) as sync, sync.transaction() as tx:
+            tx.enlist("orders", Source()).execute()
+
+    with pytest.raises(AttributeError, match=r"use `with tx.enlist\(...\) as connection:`"):
+        await asyncio.to_thread(work)
+
+
 async def test_a_block_that_the_application_holds_may_stay_unused(client: Client) -> None:
     async with client.transaction() as tx:
         blocks = {name: tx.enlist(name, Source()) for name in ("orders", "stock")}
@@ -253,7 +267,7 @@ async def test_a_participant_that_does_not_find_the_branch_aborts_all(
     client: Client, scripted: ScriptedParticipant
 ) -> None:
     scripted.rule = refusing("not_enlisted")
-    with pytest.raises(TransactionAborted, match="orders refused: not_enlisted"):
+    with pytest.raises(TransactionAborted, match=r"orders refused: not_enlisted\n.*Check that each enlist"):
         async with client.transaction() as tx, tx.enlist("orders", Source()):
             pass
     assert tx.result.aborted
