@@ -1,7 +1,7 @@
 """Outlast: transactions across databases and services, which finish even if nodes or participants fail.
 
     from outlast import Branch, Client, Saga  # to send transactions
-    from outlast import Operations, Refuse    # to take part in them
+    from outlast import Operations, Refuse    # to participate in them
 
 The directories `coordinator/`, `participants/` and `cluster/` of the repository are the packages `outlast.coordinator`,
 `outlast.participants` and `outlast.cluster`: symbolic links next to this file point to them. Always import them by
@@ -13,7 +13,19 @@ Programs that import the former top-level names `coordinator` and `participants`
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from outlast.coordinator.client import Branch, Client, Interface, OutcomeUnknown, Saga, TransactionAborted
+    from outlast.coordinator.client import (
+        Branch,
+        Client,
+        ClientError,
+        Conflict,
+        Interface,
+        KeyReused,
+        OutcomeUnknown,
+        Overloaded,
+        Saga,
+        TransactionAborted,
+        Unavailable,
+    )
     from outlast.coordinator.client.sync import SyncClient
     from outlast.coordinator.telemetry.tracing import trace_headers
     from outlast.participants.calls.intended_writes import outside_branch
@@ -23,16 +35,21 @@ if TYPE_CHECKING:
 __all__ = [
     "Branch",
     "Client",
+    "ClientError",
+    "Conflict",
     "EventKey",
     "Interface",
+    "KeyReused",
     "MountedParticipant",
     "Operations",
     "OutcomeUnknown",
+    "Overloaded",
     "Refuse",
     "Saga",
     "Started",
     "SyncClient",
     "TransactionAborted",
+    "Unavailable",
     "outside_branch",
     "trace_headers",
 ]
