@@ -40,7 +40,7 @@ COMMANDS: Final = {
     "flow": ("flow", "show all events with one key: their publishers, subscribers and delivery status"),
     "doctor": ("doctor", "diagnose a cluster, its participants and their databases, and suggest fixes"),
     "backup": ("backup", "back up a running cluster into one file"),
-    "recover": ("recover", "rebuild a cluster from the remaining data after a majority of disks is lost"),
+    "recover": ("recover", "rebuild a cluster from the remaining data after half or more of the disks are lost"),
     "restore": ("backup", "restore a backup into a new cluster of the same name, and reconcile with participants"),
     "certs": ("certs", "create a CA, certificates and configuration for a cluster"),
     "demo": ("demo", "watch checkouts survive kill -9 of the leader, twice; about 30 s"),

@@ -114,7 +114,7 @@ class Timing:
     connect_timeout_s: timeout for connecting to a participant.
     participant_queue_s: how long messages to a participant may queue, beyond its response time under light load. Above
         it, all but a few new transactions with that participant are delayed briefly, or get 429.
-    backoff_min_s, backoff_max_s: range of the exponential backoff, with jitter, for an unresponsive participant.
+    backoff_min_s, backoff_max_s: range of the exponential backoff, with jitter, for messages that must be retried.
     first_request_s: a client that has not sent its request headers within this time is disconnected.
     idle_s: an idle connection is closed after this time.
     stuck_after_s: a saga step that is retried indefinitely needs an operator once it has failed for this long.

@@ -194,6 +194,9 @@ class Operations:
         """
         if callable(topic):
             raise TypeError('a handler needs its topic, as in @operations.on("order.placed")')
+        given: object = topic
+        if isinstance(given, list | tuple | set | frozenset):
+            raise TypeError("@operations.on takes one topic: to handle several, repeat the decorator for each of them")
         if (fault := fault_of(topic)) is not None:
             raise ValueError(f"a topic cannot be {fault}")
 

@@ -319,6 +319,8 @@ class RegisteredFunction:
         """
         for missing in sorted(self.required - arguments.keys()):
             hint = _HANDLER_HINTS.get(missing, ", but the event's data has no such field") if self.hears else ""
+            if not self.hears and (unknown := sorted(arguments.keys() - self.kinds.keys())):
+                hint = f", and has no parameter named {unknown[0]:.60}"
             aliases = " or ".join(".".join(map(str, path)) for path in self.aliases.get(missing, ()))
             field = f"{missing} (alias: {aliases})" if aliases else missing
             raise Refuse(f"bad_arguments: {self.name} needs {field}{hint}")
@@ -343,7 +345,7 @@ class RegisteredFunction:
         try:
             return converter.convert(value)
         except Mismatch as error:
-            raise Refuse(f"bad_arguments: {key}{error.path} of {self.name} {error.problem}") from error
+            raise Refuse(f"bad_arguments: argument {key}{error.path} of {self.name} {error.problem}") from error
 
 
 def _varies(factory: Callable[[], object]) -> bool:

@@ -129,8 +129,8 @@ def examine(config: NodeConfig) -> Remains:
         return Remains(config=config, log=log, ledger=ledger, generation=generation)
     except FolderLocked as error:
         raise ProcessTrouble(
-            f"{config.node} is running ({error}). Recovery is only for a cluster that has permanently lost a majority "
-            "of its disks. In that case, stop the node first"
+            f"{config.node} is running ({error}). Recovery is only for a cluster that has permanently lost half or "
+            "more of its disks. In that case, stop the node first"
         ) from error
     except (CannotStart, OSError) as error:
         return Remains(config=config, trouble=f"cannot be read: {error}")

@@ -122,7 +122,7 @@ async def _rejoin(arguments: argparse.Namespace, caller: Caller) -> int:
             return says.get("trouble") or f"{says['node']} is catching up"
         return (
             f"{says['node']} needs a leader: a majority of the voters must be running, and its configuration "
-            "must list them all. If a majority has lost its disks, use `outlast recover` instead"
+            "must list them all. If half or more have lost their disks, use `outlast recover` instead"
         )
 
     for node in _named(arguments):

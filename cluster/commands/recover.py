@@ -139,8 +139,8 @@ async def _recover_local(arguments: argparse.Namespace) -> int:
         ) from error
     if cluster.running:
         raise ProcessTrouble(
-            f"cannot recover while nodes are still running: {', '.join(cluster.running)}. If a majority of the disks "
-            "is lost, stop these nodes with `outlast kill`. Otherwise, use `outlast members rejoin` instead"
+            f"cannot recover while nodes are still running: {', '.join(cluster.running)}. If half or more of the "
+            "disks are lost, stop these nodes with `outlast kill`. Otherwise, use `outlast members rejoin` instead"
         )
     configs = cluster.configs
     remains = [examine(config) for config in configs]

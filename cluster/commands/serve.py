@@ -163,7 +163,7 @@ def participant_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--only-events",
         action="store_true",
-        help="discard events, but let all other work wait; use this to empty the queue of a removed subscriber",
+        help="accept only events, and discard them, to empty the queue of a removed subscriber; other work waits",
     )
     command.add_argument("--reloaded", dest="reload", action="store_false", help=argparse.SUPPRESS)
     command.add_argument(

@@ -10,8 +10,8 @@ LATELY_S: Final = 3_600.0
 """How long a refusal continues to be reported."""
 
 SAGA_REMEDIES: Final = {
-    "not_undoable": "add a compensation (@operations.undo, or the `undo` method of a PerBranchManager), or make the "
-    "step a pivot or a retry step",
+    "not_undoable": "add a compensation, or make the step a pivot or a retry step. For an operation named reserve, "
+    "decorate the compensation with @reserve.undo. In a PerBranchManager, add an `undo` method",
     "no_steps": "implement /do and /undo in the participant (`outlast help PARTICIPANT_API`), or use two-phase commit "
     "with it",
 }

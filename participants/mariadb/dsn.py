@@ -51,6 +51,8 @@ class Address:
 
         Percent signs and delimiters within a part must be percent-encoded (%25, %40 and so on). Raises `Misconfigured`.
         """
+        if url.lower().startswith(("postgres:", "postgresql:", "postgresql+")):
+            raise Misconfigured("the DSN is for PostgreSQL, but this is a MariaDB or MySQL participant")
         try:
             given = parameters(url, _SCHEMES)
             host = host_of(given.pop("host"))

@@ -86,6 +86,8 @@ class Address:
 
 def address_of(dsn: str) -> Address:
     """Reads a DSN. Raises `Misconfigured`."""
+    if dsn.lower().startswith(("mysql:", "mysql+", "mariadb:", "mariadb+")):
+        raise Misconfigured("the DSN is for MariaDB or MySQL, but this is a PostgreSQL participant")
     try:
         given = _parts(dsn) if "://" in dsn.partition("=")[0] else _pairs(dsn)
         given = {name: value for name, value in given.items() if value}

@@ -44,6 +44,12 @@ UNAVAILABLE: Final = Problem(
 )
 
 
+def failed_query(cause: Cause | None) -> Problem:
+    """Returns the error for a request that only reads, and therefore has no outcome that could be unknown."""
+    detail = "the participant cannot read its records; see its log" if cause is None else cause.text
+    return Problem(503, "unavailable", detail, cause)
+
+
 def unavailable(cause: Cause | None, exception_class: str | None = None) -> Problem:
     """Returns the error for an unknown outcome. Older nodes ignore the cause, but quote the detail."""
     if exception_class is not None:

@@ -21,7 +21,7 @@ from .intake import Intake
 from .listings import Listings
 from .message_routes import Messages
 from .metrics import EventMetrics, Metrics
-from .problems import Problem, unavailable
+from .problems import Problem, failed_query, unavailable
 from .resolver import Resolver
 from .sweeps import Sweeps
 from .views import Views
@@ -32,6 +32,8 @@ _NOBODY: Final = HttpResponse()
 """The response for a caller that has disconnected. It is never sent."""
 
 _WARN_AGAIN_S: Final = 1.0
+
+_NOT_A_NODE: Final = ": this server is a participant, so use the URL of a cluster node instead"
 
 _CALLS: Final = ("/prepare", "/commit", "/abort", "/do", "/undo", "/halt")
 
@@ -135,7 +137,8 @@ class ServedManager:
                 self._guard.authenticate(question)
             route = self._routes.get(question.path)
             if route is None:
-                return Problem(404, "not_found", f"there is no route {question.path:.100}").reply()
+                hint = _NOT_A_NODE if question.path.startswith("/v1/") else ""
+                return Problem(404, "not_found", f"there is no route {question.path:.100}{hint}").reply()
             wanted = METHODS[question.path]
             if question.method != wanted and (question.method, wanted) != ("HEAD", "GET"):
                 allowed = "GET, HEAD" if wanted == "GET" else wanted
@@ -147,7 +150,8 @@ class ServedManager:
             return _NOBODY
         except Unavailable as error:
             self._log_unavailable(question.path, error)
-            return unavailable(error.cause).reply()
+            is_query = METHODS.get(question.path) == "GET"
+            return (failed_query(error.cause) if is_query else unavailable(error.cause)).reply()
 
     def _log_unavailable(self, path: str, error: Unavailable) -> None:
         """Logs a failed request. A failed query leaves no outcome unknown, and the leader retries it often."""

@@ -579,13 +579,18 @@ async def test_a_participant_that_runs_no_operations_notices_an_unfit_table(each
 @pytest.mark.parametrize(
     "dsn",
     [
-        *("postgresql://localhost/d", "mariadb://localhost", "mariadb://localhost/a/b", "mariadb://localhost:x/d"),
+        *("oracle://localhost/d", "mariadb://localhost", "mariadb://localhost/a/b", "mariadb://localhost:x/d"),
         *("mariadb://root:a/b@localhost/d", "nonsense"),
     ],
 )
 def test_an_invalid_dsn_is_rejected(dsn):
     with pytest.raises(Misconfigured, match="mariadb://user"):
         MariaDbManager(dsn, operations)
+
+
+def test_a_postgresql_dsn_is_recognized():
+    with pytest.raises(Misconfigured, match="the DSN is for PostgreSQL"):
+        MariaDbManager("postgresql://localhost/d", operations)
 
 
 @pytest.mark.parametrize(

@@ -106,7 +106,7 @@ def test_validate_call_keeps_defaults_and_refusal_reasons(operations):
 
     assert (step(operations), undo(operations)) == (500, 500)
     assert (step(operations, amount=2), undo(operations, amount=2)) == (200, 200)
-    with pytest.raises(Refuse, match="bad_arguments: amount of pay is invalid"):
+    with pytest.raises(Refuse, match="bad_arguments: argument amount of pay is invalid"):
         step(operations, amount=-1)
 
 

@@ -227,7 +227,7 @@ def test_a_dict_with_converted_keys_can_be_copied_and_serialized():
 def test_a_bad_value_is_refused_with_its_field(hint, text, reason):
     with pytest.raises(Refuse) as caught:
         echoing(hint).run(None, payload(text))
-    assert caught.value.reason.startswith(f"bad_arguments: {reason}")
+    assert caught.value.reason.startswith(f"bad_arguments: argument {reason}")
 
 
 @pytest.mark.parametrize(
@@ -368,7 +368,9 @@ def test_pydantic_constraints_also_apply_outside_models(declared, valid, invalid
     assert operations.run(None, json_of({"op": "echo", "value": valid})) == valid
     with pytest.raises(Refuse) as refusal:
         operations.run(None, json_of({"op": "echo", "value": invalid}))
-    assert refusal.value.reason.startswith(f"bad_arguments: value{path} of echo is invalid: Input should be greater")
+    assert refusal.value.reason.startswith(
+        f"bad_arguments: argument value{path} of echo is invalid: Input should be greater"
+    )
 
 
 def test_a_compensation_receives_the_arguments_as_the_validators_of_its_operation_left_them():
@@ -446,7 +448,7 @@ class Deposits:
 def test_pydantic_constraints_apply_to_types_that_pydantic_cannot_build(declared, valid, invalid):
     operations = echo(*declared)
     assert operations.run(None, json_of({"op": "echo", "value": valid})) == valid
-    with pytest.raises(Refuse, match=r"bad_arguments: value\S* of echo is invalid"):
+    with pytest.raises(Refuse, match=r"bad_arguments: argument value\S* of echo is invalid"):
         operations.run(None, json_of({"op": "echo", "value": invalid}))
 
 
@@ -537,3 +539,18 @@ class Open(pydantic.BaseModel, extra="allow"):
 )
 def test_a_class_that_may_omit_fields_is_not_taken_for_a_renamed_one(kind, stored):
     assert list(renamed_fields(kind, stored)) == []
+
+
+def test_a_misspelled_argument_is_named() -> None:
+    operations = Operations()
+
+    @operations.operation
+    def top_up(branch: object, user: int) -> None: ...
+
+    with pytest.raises(Refuse, match="bad_arguments: top_up needs user, and has no parameter named usr"):
+        operations.run(None, json_of({"op": "top_up", "usr": 5}))
+
+
+def test_a_list_of_topics_is_explained() -> None:
+    with pytest.raises(TypeError, match="takes one topic: to handle several, repeat the decorator"):
+        Operations().on(["order.placed", "order.paid"])

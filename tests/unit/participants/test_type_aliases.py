@@ -161,7 +161,7 @@ def test_a_value_arrives_with_its_type(hint, value, caplog):
 )
 def test_an_invalid_value_is_refused(hint, value):
     operations, _ = echo_service(hint)
-    with pytest.raises(Refuse, match="bad_arguments: value"):
+    with pytest.raises(Refuse, match="bad_arguments: argument value"):
         operations.run(None, json_of({"op": "echo", "value": value}))
 
 

@@ -78,7 +78,8 @@ def test_required_channel_binding_enforces_encryption(more, mode):
     ("dsn", "why"),
     [
         ("", "should look like"),
-        ("mysql://a:secret@db/x", "should look like"),
+        ("mysql://a:secret@db/x", "is for MariaDB or MySQL"),
+        ("oracle://a:secret@db/x", "should look like"),
         ("db.example.com", "should look like"),
         ("postgresql://a:12/secret@db/x", "%2F"),
         ("postgresql://a:secret@db:port/x", "should look like"),

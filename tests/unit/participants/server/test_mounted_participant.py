@@ -308,6 +308,7 @@ async def test_a_participant_can_be_mounted_in_an_aiohttp_subapplication():
     async with on_aiohttp(whole) as url:
         assert await status_of(f"{url}/shop/outlast/branches") == 200
         assert await status_of(f"{url}/shop/outlast/nowhere", "there is no route /nowhere") == 404
+        assert await status_of(f"{url}/shop/outlast/v1/cluster", "this server is a participant") == 404
 
 
 @pytest.mark.parametrize("mounted", [fastapi, of_aiohttp])

@@ -577,7 +577,8 @@ async def test_queries_to_an_unavailable_manager_cause_one_warning_and_no_error(
     async with serving(manager) as caller:
         manager.failing = Unavailable("the database is down")
         for _ in range(3):
-            assert (await caller.get("/branches"))[0] == 503
+            status, body = await caller.get("/branches")
+            assert (status, body["detail"]) == (503, "the participant cannot read its records; see its log")
     assert [each.levelname for each in caplog.records if each.getMessage().startswith("/branches")] == ["WARNING"]
 
 

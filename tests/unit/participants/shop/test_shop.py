@@ -89,11 +89,15 @@ async def test_an_order_moves_goods_and_money_together(shop):
         (
             "inventory",
             {"op": "reserve", "sku": "tea", "quantity": True},
-            "bad_arguments: quantity of reserve must be an",
+            "bad_arguments: argument quantity of reserve must be an",
         ),
         ("payments", {"op": "charge", "account": "bob", "amount_cents": 301}, "insufficient_funds"),
         ("payments", {"op": "charge", "account": "eve", "amount_cents": 1}, "unknown_account"),
-        ("payments", {"op": "charge", "account": "bob", "amount_cents": 1.5}, "bad_arguments: amount_cents of charge"),
+        (
+            "payments",
+            {"op": "charge", "account": "bob", "amount_cents": 1.5},
+            "bad_arguments: argument amount_cents of charge",
+        ),
         ("orders", {"op": "place", "account": "bob", "sku": "tea", "quantity": 1}, "bad_arguments: place needs amount"),
         ("orders", {"op": "refund"}, "unknown_operation: refund"),
     ],

@@ -911,7 +911,7 @@ async def test_a_writer_that_does_not_let_go_makes_the_batch_unknown(tmp_path):
         ({"op": 3}, "bad_payload"),
         ({"how": "refuse"}, "bad_payload"),
         ({"op": "fail"}, "bad_arguments: fail needs how"),
-        ({"op": "fail", "how": 3}, "bad_arguments: how of fail must be a string"),
+        ({"op": "fail", "how": 3}, "bad_arguments: argument how of fail must be a string"),
         ({"op": "fail", "how": "refuse", "more": 1}, "bad_arguments: fail takes no more"),
         ({"op": "sql", "statements": ["CREATE TABLE t(x)"]}, "not_allowed: an operation cannot change the schema"),
         ({"op": "sql", "statements": [SPEND, "COMMIT"]}, "not_allowed: transaction"),
