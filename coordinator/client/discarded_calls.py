@@ -11,9 +11,11 @@ from functools import partial
 from types import FrameType
 from typing import Final
 
-from .ignored_results import discarding_offset, when_discarded
+from .ignored_results import discarding_offset, receiving_frame, when_discarded
 
 _log = logging.getLogger(__name__)
+
+_TO_VALIDATE: Final = "If you only want to validate the arguments, assign the request to a variable"
 
 _latest_watch: Final[ContextVar[object]] = ContextVar("outlast_latest_typed_call")
 """Keeps the watch on the latest call alive. A statement discards its result before the next call is built."""
@@ -48,7 +50,7 @@ class DiscardedCalls:
             return None
         return RuntimeError(
             f"{self._first}. The transaction is aborted. In a client.transaction() block, run the SQL on an enlisted "
-            "connection instead. To run operations, pass all their calls to client.submit([...])"
+            "connection instead. To run operations, pass all their calls to client.submit([...]). " + _TO_VALIDATE
         )
 
     def innermost_open(self) -> DiscardedCalls | None:
@@ -63,6 +65,7 @@ def _open_block() -> DiscardedCalls | None:
 
 def watch_call(request: object, operation: str, caller: FrameType, report: Callable[[], object] | None = None) -> None:
     """Reports `request`, which `caller` is building, if it is discarded at once. report: replaces the usual report."""
+    caller = receiving_frame(caller)
     if (offset := discarding_offset(caller)) is not None:
         report = report or partial(_report, operation, f"{caller.f_code.co_filename}:{caller.f_lineno}")
         _latest_watch.set(when_discarded(request, caller.f_code, offset, report))
@@ -73,4 +76,6 @@ def _report(operation: str, site: str) -> None:
     if (block := _open_block()) is not None:
         block.note(problem)
     else:
-        _log.error("ALARM: %s. Pass the request to client.submit([...]), or add it to a Saga", problem)
+        _log.error(
+            "ALARM: %s. Pass the request to client.submit([...]), or add it to a Saga. %s", problem, _TO_VALIDATE
+        )

@@ -14,6 +14,13 @@ def discarding_offset(frame: FrameType) -> int | None:
     return _calls_with_ignored_results(frame.f_code).get(frame.f_lasti)
 
 
+def receiving_frame(frame: FrameType) -> FrameType:
+    """The frame that will get the result of the call that `frame` is making. Skips helpers that only return it."""
+    while frame.f_back is not None and frame.f_lasti in _tail_calls(frame.f_code):
+        frame = frame.f_back
+    return frame
+
+
 def when_discarded(result: object, code: CodeType, offset: int, report: Callable[[], object]) -> object:
     """Calls `report` if the instruction at `offset` destroys `result`, provided that the returned object still exists.
 
@@ -30,8 +37,16 @@ def when_discarded(result: object, code: CodeType, offset: int, report: Callable
 
 @lru_cache(maxsize=256)
 def _calls_with_ignored_results(code: CodeType) -> dict[int, int]:
+    pairs, ignored = pairwise(dis.get_instructions(code)), ignored_results(code)
+    return {last.offset: each.offset for last, each in pairs if each.offset in ignored}
+
+
+@lru_cache(maxsize=256)
+def _tail_calls(code: CodeType) -> frozenset[int]:
     pairs = pairwise(dis.get_instructions(code))
-    return {last.offset: each.offset for last, each in pairs if each.offset in ignored_results(code)}
+    return frozenset(
+        last.offset for last, each in pairs if each.opname == "RETURN_VALUE" and last.opname.startswith("CALL")
+    )
 
 
 @lru_cache(maxsize=256)

@@ -46,7 +46,10 @@ class Declaration[**P, R]:
         try:
             arguments = self.signature.bind(*args, **kwargs).arguments
         except TypeError as error:
-            raise TypeError(f"{self.name}: {error}") from None
+            # `bind` reports a missing argument first, although a misspelled one is the likelier cause.
+            unknown = next((name for name in kwargs if name not in self.signature.parameters), None)
+            problem = error if unknown is None else f"got an unexpected keyword argument {unknown!r}"
+            raise TypeError(f"{self.name}: {problem}") from None
         for name, value in arguments.items():
             converter = self._parameters[name]
             # A container is always copied, because a loop may change it and pass it again.

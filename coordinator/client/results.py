@@ -14,6 +14,7 @@ from ..protocol.transaction import Decision, State
 from ..reading.conversion import Converter
 from ..reading.json_text import Encodable
 from ..reading.mismatch import Mismatch
+from .discarded_calls import watch_call
 from .errors import TransactionAborted
 
 if TYPE_CHECKING:
@@ -55,11 +56,15 @@ class TypedBranch[R](Branch, Encodable):
 
     def at(self, participant: str) -> Self:
         """The same call at another participant that has the same operations."""
-        return replace(self, participant=participant)
+        return self._watched(replace(self, participant=participant))
 
     def named(self, name: str) -> Self:
         """The same call with a branch name, which is needed if a transaction has two branches at one participant."""
-        return replace(self, name=name)
+        return self._watched(replace(self, name=name))
+
+    def _watched(self, changed: Self) -> Self:
+        watch_call(changed, self.payload["op"], sys._getframe(2))  # noqa: SLF001  # the documented name
+        return changed
 
     def to_json(self) -> dict[str, Any]:
         """The branch as it is sent. Raises `ValueError` if its participant is unknown."""

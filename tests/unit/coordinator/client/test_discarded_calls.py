@@ -29,13 +29,30 @@ def test_a_discarded_call_raises_an_alarm(call, caplog):
     assert f"so {call.name} did not run" in message
 
 
+def build(cents):
+    return top_up.call(cents).at("wallet-eu")
+
+
+def test_a_call_is_followed_through_its_modifiers_and_helpers(caplog):
+    top_up.call(1).at("wallet-eu")
+    debit(2).at("wallet-eu").named("fee")
+    build(3)
+    assert ["did not run" in each for each in caplog.messages] == [True] * 3
+
+
+def test_a_misspelled_argument_is_named():
+    with pytest.raises(TypeError, match="debit: got an unexpected keyword argument 'cent'"):
+        debit(cent=1)
+
+
 @either
 def test_calls_that_are_used_raise_no_alarm(call, caplog):
     calls, saga = [], Saga()
     calls.append(call(1))
     calls.extend(map(call, [2, 3]))
     saga.step(call(4))
-    _ = call(5)
+    saga.step(build(5).named("second"))
+    _ = call(6)
     assert [each.payload["cents"] for each in calls] == [1, 2, 3]
     calls.clear()
     assert not caplog.records
