@@ -236,7 +236,7 @@ def _reject_isolation_level(connection: Connection, options: Mapping[str, Any]) 
         raise InvalidRequestError(
             f"an enlisted session cannot set isolation_level={options['isolation_level']!r}, because the branch's "
             "transaction has already begun. Remove the option from the session. To choose the branch's isolation "
-            'level, pass it to enlist(), as in isolation="repeatable_read"'
+            "level, pass it to enlist() as the argument `isolation`"
         )
 
 
