@@ -9,6 +9,7 @@ from typing import Any, Final
 from outlast.coordinator.protocol.causes import TOO_SLOW, Cause
 
 from ..blockers import NoLock
+from ..calls.unwinding import with_causes
 from ..enlisted import ALREADY_RECORDED
 from ..lost_tables import names_own_table, table_missing
 from ..manager import Unavailable, unreachable
@@ -75,6 +76,17 @@ _VALUES: Final[Mapping[str, str]] = {
 
 _BY_THE_DRIVER: Final = "22000"
 """The driver's errors for a value that it cannot send; their cause says why."""
+_UNKNOWN_PARAMETER_TYPE: Final = ("42P08", "42P18")
+
+_CONVERT_THE_VALUE: Final = (
+    "Outlast runs this SQL with asyncpg. Unlike psycopg, asyncpg needs a value of the type that PostgreSQL expects for "
+    "the parameter: a date for a date, a string for text, and a datetime without a time zone for a timestamp. Convert "
+    "the value, or see Differences from psycopg in `outlast help POSTGRESQL`"
+)
+_CAST_THE_PARAMETER: Final = (
+    "Outlast runs this SQL with asyncpg. Unlike psycopg, asyncpg does not tell PostgreSQL the type of a value. Add a "
+    "cast to the parameter, as in CAST(... AS date)"
+)
 
 
 def refusal(error: Any) -> Refuse | None:
@@ -145,6 +157,23 @@ def explain_failed_prepare(error: BaseException) -> None:
             "The participant creates Outlast's tables when it first starts. Check that it uses this database. If it "
             "runs with --db-schema, pass the same schema to `enlist`, as in schema='app'"
         )
+
+
+def explain_rejected_parameter(error: BaseException) -> None:
+    """Adds advice to an operation's exception if asyncpg has rejected a parameter that psycopg might accept.
+
+    A user of SQLAlchemy may not know that the branch has another driver than the application's engine.
+    """
+    for each in with_causes(error):
+        if not type(each).__module__.startswith("asyncpg."):
+            continue
+        sqlstate = getattr(each, "sqlstate", None)
+        if sqlstate == _BY_THE_DRIVER and isinstance(each.__cause__, (TypeError, AttributeError)):
+            error.add_note(_CONVERT_THE_VALUE)
+            return
+        if sqlstate in _UNKNOWN_PARAMETER_TYPE:
+            error.add_note(_CAST_THE_PARAMETER)
+            return
 
 
 def unavailable(what: str, error: BaseException) -> Unavailable:

@@ -44,6 +44,7 @@ from .errors import (
     STATEMENT_TIMEOUT,
     TABLE,
     UNIQUE_VIOLATION,
+    explain_rejected_parameter,
     is_loss,
     lacks_own_table,
     refusal,
@@ -161,7 +162,8 @@ class Runner:
                 raise KeyTaken
             try:
                 result = await operation()
-            except Exception, SystemExit:
+            except (Exception, SystemExit) as error:
+                explain_rejected_parameter(error)
                 if not connection.is_closed() and not connection.is_in_transaction():
                     # Statements after the transaction's end were autocommitted, whatever failed later.
                     branch.end()

@@ -242,3 +242,34 @@ async def test_a_cent_that_a_plain_function_loses_raises_an_alarm(bench, caplog)
 
     assert await run_as(bench, "operation", work) is None
     assert "off by one" in caplog.text
+
+
+@pytest.mark.parametrize("in_a_session", [False, True])
+@pytest.mark.parametrize(
+    ("statement", "value", "advice"),
+    [
+        ("SELECT current_date = $1", "2026-05-05", "Convert the value"),
+        ("SELECT lower($1)", 5, "Convert the value"),
+        ("SELECT localtimestamp = $1", NOON.replace(tzinfo=UTC), "Convert the value"),
+        ("SELECT $1 IS NULL OR current_date = $1", NOON.date(), "Add a cast"),
+        ("SELECT $1 IS NULL", NOON.date(), "Add a cast"),
+        ("SELECT 1 / $1", 0, None),
+    ],
+)
+async def test_the_log_explains_a_parameter_that_asyncpg_rejects(bench, caplog, in_a_session, statement, value, advice):
+    operations = Operations()
+
+    @operations.operation
+    def work(branch) -> None:
+        if in_a_session:
+            with branch.session() as session:
+                session.execute(text(statement.replace("$1", ":value")), {"value": value})
+        else:
+            branch.execute(statement, value)
+
+    await bench.restart(operations)
+    assert (await bench.prepare(bench.gid(), op="work")).reason == "operation_failed"
+    if advice is None:
+        assert "Unlike psycopg" not in caplog.text
+    else:
+        assert advice in caplog.text
