@@ -183,8 +183,8 @@ class SyncTransaction:
             self.roll_back()  # the event loop knows the cause, and aborts
             return
         if self._rejected:
-            self._seen.failure = next(iter(self._rejected.values()))
-            self.roll_back()
+            (_, name), rejection = next(iter(self._rejected.items()))
+            self._fail(name, rejection)
             return
         try:
             # A flush hook of one branch may still write to another, so none is prepared before all are flushed.
@@ -195,9 +195,14 @@ class SyncTransaction:
         except Exception as error:
             if not self._transaction.left_s:
                 raise  # `block` reports the timeout, with this error among its causes
-            self._seen.failure = error
-            self.roll_back()
+            self._fail(self._names[work], error)
         self._seen.has_hooks = any(work.has_hooks for work in self._works)
+
+    def _fail(self, name: str, error: Exception) -> None:
+        # In the event loop, every branch raises this error, so the transaction cannot tell which one has failed.
+        self._transaction.note_failed_branch(name)
+        self._seen.failure = error
+        self.roll_back()
 
     def explain(self, error: BaseException) -> None:
         """Adds advice to an exception that has left the block, if a misuse of `enlist` has caused it."""

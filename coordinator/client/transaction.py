@@ -198,6 +198,8 @@ class ApplicationTransaction:
         """A branch whose `enlist` request had been waiting for a notable time when the deadline passed."""
         self._failure: BaseException | None = None
         """The first exception that left a block of `enlist`."""
+        self._failed_branch: str | None = None
+        """The first branch that failed, in its block or when it was prepared."""
         self._unsettled: list[Any] = []
         """The branches that have not been told the outcome, in the order in which their blocks ended."""
         self._asked_to_commit = False
@@ -346,7 +348,7 @@ class ApplicationTransaction:
             await _finish(self._give_up())
             raise mistake
         if self._failure is not None:
-            raise await self._aborted(f"a branch failed: {self._failure!r:.{_CAUSE_LIMIT}}") from self._failure
+            raise await self._aborted(f"a branch failed: {self._described(self._failure)}") from self._failure
         branches = self._opened().values()
         try:
             await self._commit()
@@ -402,6 +404,7 @@ class ApplicationTransaction:
                 await opened.keep()
         except BaseException as error:
             self._failure = self._failure or error
+            self.note_failed_branch(name)
             raise
         finally:
             self._in_use.remove(name)
@@ -413,6 +416,10 @@ class ApplicationTransaction:
         await self._release({name: branch})
         if hasattr(branch, "settle"):
             await branch.settle(committed=False)
+
+    def note_failed_branch(self, name: str) -> None:
+        """Records the branch that the abort reason names. Only the first failure counts."""
+        self._failed_branch = self._failed_branch or name
 
     def is_announced(self, participant: str, branch: str) -> bool:
         """Whether the request that began the transaction has announced this branch, so that `enlist` needs none."""
@@ -522,6 +529,10 @@ class ApplicationTransaction:
             "a backlog, or the cluster may be unavailable; run `outlast doctor`"
         )
 
+    def _described(self, error: BaseException) -> str:
+        where = "" if self._failed_branch is None else f" in branch {self._failed_branch}"
+        return f"{error!r:.{_CAUSE_LIMIT}}{where}"
+
     async def _commit(self) -> None:
         loop = asyncio.get_running_loop()
         if not self.left_s:
@@ -529,7 +540,7 @@ class ApplicationTransaction:
         try:
             await self._prepare()
         except Exception as error:
-            cause = ". ".join([f"{error!r:.{_CAUSE_LIMIT}}", *getattr(error, "__notes__", ())])
+            cause = ". ".join([self._described(error), *getattr(error, "__notes__", ())])
             raise await self._aborted(f"a branch could not be prepared: {cause}") from error
         except BaseException:
             await _finish(self._give_up())
@@ -586,9 +597,10 @@ class ApplicationTransaction:
             if late:
                 await _finish(asyncio.wait(late))
         # Retrieve every exception, or asyncio would log the others as unhandled.
-        errors = {task: None if task.cancelled() else task.exception() for task in tasks.values()}
-        for task, error in errors.items():
-            if error is not None and task not in late:
+        errors = {name: None if task.cancelled() else task.exception() for name, task in tasks.items()}
+        for name, error in errors.items():
+            if error is not None and tasks[name] not in late:
+                self.note_failed_branch(name)
                 raise error
         if late:
             for name, task in tasks.items():

@@ -24,18 +24,25 @@ class UnenteredBlocks:
 
     def mistake(self) -> RuntimeError | None:
         """The error for a discarded block, if any. A block that the application holds may be unused on purpose."""
-        for name, block in self._blocks.items():
-            if block() is None:
-                return RuntimeError(
-                    f"enlist() was called for branch {name} but never entered, so the transaction is aborted. "
-                    "Writes to that database were not part of it, and may have committed: "
-                    f"use `{self._statement} tx.enlist(...):`"
-                )
-        return None
+        if (name := self._discarded()) is None:
+            return None
+        return RuntimeError(
+            f"enlist() was called for branch {name} but never entered, so the transaction is aborted. "
+            "Writes to that database were not part of it, and may have committed: "
+            f"use `{self._statement} tx.enlist(...):`"
+        )
 
     def explain(self, error: BaseException) -> None:
-        """Adds advice to the error that results from using a block as if it were the connection."""
-        if not isinstance(error, AttributeError) or error.obj is None:
-            return
-        if any(block() is error.obj for block in self._blocks.values()):
-            error.add_note(f"enlist() returns a context manager: use `{self._statement} tx.enlist(...) as connection:`")
+        """Adds advice to the error that results from using a block as if it were the connection, or from awaiting it.
+
+        An `__await__` that raises would be more direct, but `inspect.isawaitable` would then accept the block.
+        """
+        advice = f"enlist() returns a context manager: use `{self._statement} tx.enlist(...) as connection:`"
+        if isinstance(error, AttributeError) and error.obj is not None:
+            if any(block() is error.obj for block in self._blocks.values()):
+                error.add_note(advice)
+        elif isinstance(error, TypeError) and (name := self._discarded()) is not None:
+            error.add_note(f"Branch {name} was never entered. {advice}")
+
+    def _discarded(self) -> str | None:
+        return next((name for name, block in self._blocks.items() if block() is None), None)

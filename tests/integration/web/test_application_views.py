@@ -222,7 +222,7 @@ async def test_a_participant_that_cannot_prepare_aborts_all(shop: Shop) -> None:
     """Django checks foreign keys at the end of a transaction, so only the prepare finds out."""
 
     def view() -> None:
-        failed = pytest.raises(TransactionAborted, match="a branch could not be prepared")
+        failed = pytest.raises(TransactionAborted, match=r"a branch could not be prepared: .* in branch shop")
         with failed as caught, shop.psycopg() as other, shop.client.transaction() as tx:
             with tx.enlist("shop", other, branch="stock"):
                 other.execute("UPDATE stock SET available = 0")
@@ -255,7 +255,7 @@ async def test_the_application_can_use_savepoints(shop: Shop) -> None:
 
 async def test_catching_a_branchs_error_still_aborts(shop: Shop) -> None:
     def view() -> None:
-        failed = pytest.raises(TransactionAborted, match="a branch failed")
+        failed = pytest.raises(TransactionAborted, match=r"a branch failed: .* in branch shop")
         passed_over = suppress(django.db.IntegrityError)
         with failed as caught, shop.client.transaction() as tx, passed_over, tx.enlist("shop", connection):
             Order.objects.create(number=1)
@@ -464,6 +464,7 @@ async def test_a_rejected_source_aborts_unless_it_is_replaced(shop, caplog, fall
                     with tx.enlist("shop", busy, branch=fallback):
                         pass
         assert (tx.result.committed, shop.orders) == (fallback is not None, orders)
+        assert fallback or tx.result.reason.endswith(" in branch b")
 
     await in_thread(view)
     assert ("continues without the branch 'b'" in caplog.text) is (fallback == "c")

@@ -160,6 +160,24 @@ async def test_using_a_block_as_the_connection_is_explained(client: Client, node
         await asyncio.to_thread(work)
 
 
+async def test_awaiting_a_block_is_explained(client: Client) -> None:
+    orders = Source()
+    with pytest.raises(TypeError, match=r"Branch stock was never entered.*`async with tx.enlist\(...\) as connection"):
+        async with client.transaction() as tx, tx.enlist("orders", orders):
+            await tx.enlist("stock", Source())
+    assert tx.result.aborted
+    assert orders.done == ["begin", "close"]
+
+
+async def test_an_unrelated_type_error_gets_no_advice_about_enlist(client: Client) -> None:
+    with pytest.raises(TypeError) as caught:
+        async with client.transaction() as tx:
+            blocks = {name: tx.enlist(name, Source()) for name in ("orders", "stock")}
+            async with blocks["orders"]:
+                raise TypeError("mine")
+    assert not hasattr(caught.value, "__notes__")
+
+
 async def test_a_block_that_the_application_holds_may_stay_unused(client: Client) -> None:
     async with client.transaction() as tx:
         blocks = {name: tx.enlist(name, Source()) for name in ("orders", "stock")}
@@ -227,6 +245,23 @@ async def test_catching_a_branchs_exception_still_aborts(client: Client) -> None
                 pass
     assert isinstance(caught.value.__cause__, KeyError)
     assert orders.done == stock.done == ["begin", "close"]
+
+
+async def test_the_reason_names_the_branch_that_failed_first(client: Client) -> None:
+    with pytest.raises(TransactionAborted) as caught:
+        async with client.transaction() as tx:
+            with suppress(KeyError):
+                async with tx.enlist("orders", Source()), tx.enlist("stock", Source(), branch="tea"):
+                    raise KeyError("mine")
+    assert caught.value.reason == "a branch failed: KeyError('mine') in branch tea"
+
+
+async def test_the_reason_names_the_branch_that_could_not_be_prepared(client: Client) -> None:
+    with pytest.raises(TransactionAborted) as caught:
+        async with client.transaction() as tx, tx.enlist("orders", Source()), tx.enlist("stock", Source(refuses=True)):
+            pass
+    assert tx.result.reason == caught.value.reason
+    assert tx.result.reason == "a branch could not be prepared: DatabaseError('deferred constraint') in branch stock"
 
 
 async def test_a_branch_that_cannot_be_prepared_aborts_all(
