@@ -97,7 +97,11 @@ def test_the_kubernetes_commands_create_what_the_manifest_needs(tmp_path: Path) 
         (tmp_path / "tls" / name).rename(tmp_path / "secret" / name)
     kept = sorted(path.name for path in (tmp_path / "tls").iterdir())
     assert kept == ["ca.key", "caller-admin.token", "caller-prometheus.token"]
-    service, _, pods = yaml.safe_load_all(said[said.index("apiVersion") : said.rindex("kubectl exec")])
+    service, _, pods = yaml.safe_load_all(said[said.index("apiVersion") : said.rindex("kubectl wait")])
+    wait, status = said.splitlines()[-2:]
+    assert f"statefulset/{pods['metadata']['name']} " in wait
+    assert f"availableReplicas}}={pods['spec']['replicas']} " in wait
+    assert status.startswith("kubectl exec"), "the pod must be running first"
     (container,) = pods["spec"]["template"]["spec"]["containers"]
     assert container["image"] == "registry.example.com/outlast:0.3.0"
     (url,) = [each["value"] for each in container["env"] if each["name"] == "OUTLAST_URL"]

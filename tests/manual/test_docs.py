@@ -110,7 +110,7 @@ async def test_the_three_functions_make_a_reservation(tmp_path):
     await manager.close()
 
 
-async def test_the_three_coroutines_make_a_participant(tmp_path):
+async def test_the_three_methods_make_a_participant(tmp_path):
     manager = run_module(example("class Reports", PARTICIPANT_API))["Reports"](tmp_path)
     await manager.open()
     for message in [
