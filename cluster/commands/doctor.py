@@ -126,6 +126,8 @@ async def _examine(arguments: argparse.Namespace) -> Report:
         report.findings += mix_ups.higher_epoch(server, facts.epoch)
     report.findings += mix_ups.shared_reservations(served)
     report.findings += subscriptions.judge(served, facts.participants or ())
+    if not arguments.postgres:
+        report.notes += participants.unchecked_postgres(served)
     # A database reports more about a branch than its participant does.
     branches = {_branch(each) for each in report.findings[:told]} - {None}
     report.findings[told:] = [each for each in report.findings[told:] if _branch(each) not in branches]
@@ -195,5 +197,7 @@ def _show(report: Report) -> None:
     if needs_advice and report.restart is not None and report.restart.why != cluster.NOTHING_IN_FLIGHT:
         heading = "next step" if report.restart.helps else "restarting the running nodes will not help"
         print(f"{heading}: {report.restart.why}")
+    for note in report.notes:
+        print(f"note: {one_line(note)}")
     print(f"inspected: {', '.join(report.seen) or 'nothing'}")
     print(f"result: {_RESULTS[report.status]} (exit status {int(report.status)})")

@@ -111,7 +111,10 @@ class Restart:
 
 @dataclass(slots=True, kw_only=True)
 class Report:
-    """The result of a run of the doctor. `more_in_flight` is set if the list `in_flight` is truncated."""
+    """The result of a run of the doctor. `more_in_flight` is set if the list `in_flight` is truncated.
+
+    `notes` describe optional checks that were not requested. They affect neither the exit status nor the JSON output.
+    """
 
     findings: list[Finding] = field(default_factory=list)
     seen: list[str] = field(default_factory=list)
@@ -119,6 +122,7 @@ class Report:
     in_flight: list[InFlight] = field(default_factory=list)
     more_in_flight: bool = False
     restart: Restart | None = None
+    notes: list[str] = field(default_factory=list)
 
     def note(self, where: str, trouble: str | None) -> bool:
         """Record and return whether a target could be inspected. `trouble` is the reason if it could not."""

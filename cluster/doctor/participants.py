@@ -24,6 +24,9 @@ _ALARM_REPORTED_FOR_S: Final = 3600.0
 _LAST_S: Final = 253_402_300_799
 """The end of the year 9999."""
 
+_ON_POSTGRES: Final = ", outlast_branches has oid "
+"""Occurs only in a PostgreSQL participant's description of its database."""
+
 
 @dataclass(slots=True, kw_only=True)
 class ParticipantFacts:
@@ -232,6 +235,16 @@ def judge(
                 "find out why they are not being committed or rolled back",
             )
         )
+
+
+def unchecked_postgres(served: Sequence[ParticipantFacts]) -> list[str]:
+    """The note for a run without --postgres. Participants do not report their database's settings."""
+    names = [each.name for each in served if _ON_POSTGRES in (each.database or "")]
+    text = (
+        f"the PostgreSQL settings of {', '.join(names)} were not checked; use --postgres to check them. Two-phase "
+        "commit needs max_prepared_transactions above 0, but sagas, TCC reservations and events do not"
+    )
+    return [text] if names else []
 
 
 def _cut_off(where: str, facts: ParticipantFacts, cluster: str | None, limit_s: float) -> Finding | None:

@@ -318,9 +318,10 @@ def _settings(facts: PostgresFacts) -> Iterable[Finding]:
         yield about(
             Severity.CRITICAL,
             "no_slots",
-            "max_prepared_transactions is 0, so this server cannot run two-phase commits",
-            f"ALTER SYSTEM SET max_prepared_transactions = 200; {restart}; no action is needed if the server runs "
-            "only sagas, TCC reservations and events",
+            "max_prepared_transactions is 0, so this server cannot run two-phase commits; sagas, TCC reservations and "
+            "events do not need this setting",
+            "ignore this finding if no application uses two-phase commit on this server. Otherwise, run ALTER SYSTEM "
+            f"SET max_prepared_transactions = 200; {restart}",
         )
     elif used >= slots * _SLOTS_NEARLY_FULL:
         yield about(

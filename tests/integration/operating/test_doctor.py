@@ -8,14 +8,18 @@ from typing import Any
 import asyncpg
 import pytest
 
+from outlast import Operations
 from outlast.cluster.cli import main
 from outlast.cluster.doctor.mariadb import look as look_at_mariadb
 from outlast.cluster.doctor.postgres import look as look_at_postgres
 from outlast.cluster.lab.servers.mariadb import MariaDbServer
 from outlast.cluster.lab.servers.postgres import PostgresServer
+from outlast.cluster.lab.servers.server import server_folder
 from outlast.cluster.local.cluster import LocalCluster
 from outlast.participants.mariadb.names import xid_of
+from outlast.participants.postgres import PostgresManager
 from outlast.participants.server import Participant
+from outlast.participants.settings import ServerSettings
 from tests.support.mariadb import connect
 from tests.support.nodes import RunningNode
 from tests.support.participants import ScriptedParticipant, hang, on, saying
@@ -191,6 +195,35 @@ async def test_unreachable_targets_are_reported_as_uninspected(tmp_path: Path, e
 
 
 # ------------------------------------------------------------------------------------------------ PostgreSQL
+
+
+async def test_postgres_without_prepared_transactions_is_healthy_with_a_note(
+    tmp_path: Path, node: RunningNode, examine: Doctor, null: Participant
+) -> None:
+    await node.register("well", null.url)
+    assert "note:" not in (await examine.run("doctor", "--url", node.url))[1]
+    server = PostgresServer(server_folder("outlast-pg-"), settings={"max_prepared_transactions": "0"})
+    try:
+        await server.start()
+        stock = Participant(PostgresManager(server.dsn(), Operations("stock")), ServerSettings())
+        try:
+            await stock.start("127.0.0.1", 0)
+            await node.register("stock", stock.url)
+            status, out = await examine.run("doctor", "--url", node.url)
+            assert status == 0
+            assert "note: the PostgreSQL settings of stock were not checked; use --postgres" in out
+            assert (await examine("--url", node.url))[1]["findings"] == []
+
+            (tmp_path / "dsn").write_text(server.dsn())
+            status, out = await examine.run("doctor", "--url", node.url, "--postgres", tmp_path / "dsn")
+            assert status == 2
+            assert "sagas, TCC reservations and events do not need this setting" in out
+            assert "note:" not in out
+        finally:
+            await stock.stop()
+    finally:
+        await server.kill()
+        server.remove()
 
 
 async def test_postgres_reports_the_prepared_lock_holder_and_its_waiters(
