@@ -24,7 +24,7 @@ from outlast.cluster.replication.raft.raft_journal import file_journal
 from outlast.cluster.replication.raft.raft_log import RaftLog
 from outlast.cluster.replication.settings import RaftSettings, TransportSettings
 from outlast.cluster.replication.solo import SoloLog
-from outlast.cluster.replication.storage.disk import create_folder
+from outlast.cluster.replication.storage.disk import NO_ROOM, create_folder
 
 from .config import ConfigError, NodeConfig, split_address
 from .credentials import Credentials
@@ -116,16 +116,24 @@ async def _serve(config: NodeConfig, tls: Tls, clock: Clock, *, rejoin: bool, tr
             await node.start()
     except (OSError, CannotStart) as error:
         await node.abandon()
-        _log.critical("node %s cannot start: %s", config.node, error)
+        _log.critical("node %s cannot start: %s", config.node, _explained(error, config))
         return 1
     await over.wait()
     if fatal:
         # This node's memory cannot be trusted any more; the other nodes take over from what is on disk.
-        _log.critical("node %s is exiting: %s", config.node, fatal[0])
+        _log.critical("node %s is exiting: %s", config.node, _explained(fatal[0], config))
+        await node.disconnect()
         return 1
     _log.info("node %s is stopping", config.node)
     await node.stop()
     return 0
+
+
+def _explained(error: BaseException, config: NodeConfig) -> str:
+    """The error's message, with the data directory and the remedy if the disk is full. A failed write names no file."""
+    if isinstance(error, OSError) and error.errno in NO_ROOM:
+        return f"{error}; free some space on the disk that holds {config.data}, and then start the node again"
+    return str(error)
 
 
 def _reload(tls: Tls, credentials: Credentials) -> None:

@@ -138,12 +138,19 @@ class Node:
         # Wait for requests in progress. They are answered when the new leader's decisions reach this node's ledger.
         await self._shut_down()
 
-    async def _shut_down(self) -> None:
-        await self._server.stop()
+    async def disconnect(self) -> None:
+        """Cancel this node's queries, and close its HTTP client sessions.
+
+        This waits for neither clients nor the disk, so it does not delay the exit after a fatal error.
+        """
         await self.api.close()
         await self._certificates.stop()
         await self.name_check.stop()
         await self._databases.stop()
         await self.inquiry.stop()
+
+    async def _shut_down(self) -> None:
+        await self._server.stop()
+        await self.disconnect()
         await self.driver.stop()
         logging.getLogger(__package__).removeHandler(self._alarms)

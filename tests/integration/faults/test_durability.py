@@ -12,12 +12,13 @@ from pathlib import Path
 
 import pytest
 
+from outlast.cluster.local.cluster import LocalCluster
 from outlast.cluster.local.process import ProcessTrouble
 from outlast.cluster.replication.solo_file import parse
 from tests.support.compacting_world import CompactingWorld
 from tests.support.shop_world import ShopWorld
 from tests.support.stalls import despite_stalls
-from tests.support.world import PATIENCE_S, eventually
+from tests.support.world import PATIENCE_S, UNHURRIED, eventually
 
 pytestmark = [pytest.mark.tools, pytest.mark.processes, pytest.mark.timeout(240)]
 
@@ -152,6 +153,27 @@ async def test_when_all_disks_are_full_nothing_is_lost(tmp_path: Path) -> None:
                 world.mount(node, "remount,size=64m")
                 await world.cluster.start_node(node)
             await world.told(50)
+        await world.verify()
+
+
+async def test_a_single_node_on_a_full_disk_names_the_directory_and_the_remedy(tmp_path: Path) -> None:
+    world = CrampedWorld(tmp_path, seed=38, cramped=["n1"], size="64k")
+    world.cluster = LocalCluster(tmp_path / "c", nodes=1, settings=UNHURRIED)
+    world.expected_lines += ["this node must stop", "Traceback", "No space left on device"]
+    async with world:
+        process = world.cluster.process("n1")
+        remedy = f"No space left on device; free some space on the disk that holds {world.disk_of('n1')}, and then"
+        async with world.load():
+            await eventually(lambda: not process.alive, "n1 exits")
+            log = process.program.log.read_text()
+            with pytest.raises(ProcessTrouble) as refusal:
+                await world.cluster.start_node("n1")
+            world.mount("n1", "remount,size=64m")
+            await world.cluster.start_node("n1")
+            await world.told(20)
+        assert "Unclosed" not in log
+        assert f"n1 is exiting: [Errno 28] {remedy}" in log
+        assert f"n1 cannot start: [Errno 28] {remedy}" in str(refusal.value)
         await world.verify()
 
 
