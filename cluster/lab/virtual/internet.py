@@ -363,10 +363,21 @@ class Server(asyncio.AbstractServer):
         raise NotImplementedError
 
     def close_clients(self) -> None:
-        raise NotImplementedError
+        for end in self._accepted():
+            end.close()
 
     def abort_clients(self) -> None:
-        raise NotImplementedError
+        for end in self._accepted():
+            end.abort()
+
+    def _accepted(self) -> list[End]:
+        """The server's ends of its connections. As in asyncio, this omits those that have no protocol yet."""
+        ends = (connection.ends[1] for connection in self._tcp.connections.values())
+        return [
+            end
+            for end in ends
+            if end.life is self._life and end.get_extra_info("sockname") == self._name and end.protocol is not None
+        ]
 
 
 class ConnectedLoop(SimLoop):
