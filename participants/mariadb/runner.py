@@ -29,7 +29,7 @@ from ..prepared.lock_watch import AtWork, LockWatch, Wait
 from ..prepared.outbox import publications
 from ..prepared.settings import time_to_work_s
 from ..timeouts import report_slow_statement
-from ..tracebacks import log_exception
+from ..tracebacks import log_exception, name_of_work
 from .branch import MariaDbBranch
 from .checks import Fitness
 from .connections import Connections
@@ -220,7 +220,7 @@ class Runner:
                     key.gid,
                     branch.flavor.name,
                 )
-                raise operation_failed(branch.failure, key)
+                raise _reported(branch.failure, key, is_disconnected=session.closed)
             if session.closed:
                 raise Refuse(CONNECTION_LOST, retryable=True)
             await branch.require_no_rollback()
@@ -237,11 +237,15 @@ class Runner:
             session.close()
             raise Refuse(TOO_SLOW, retryable=True) from error
         except (Exception, SystemExit) as error:  # an operation may only fail its own branch
-            if branch.failure is None and is_loss(error):  # a connection that the operation opened itself
-                remember(key, error, CONNECTION_LOST)
-                log_exception(_log, "%s failed with an error that can be retried", key, error)
+            failure = branch.failure
+            # A task group cancels its other tasks because of the error, so a cancellation explains nothing.
+            if failure is None or isinstance(failure, asyncio.CancelledError):
+                raise _reported(error, key, is_disconnected=False) from error
+            if isinstance(failure, Refuse) and not _follows_from(error, failure):
+                # The refusal may be for a rollback that this error has caused.
+                log_exception(_log, "unhandled exception in %s", key, error)
             # The statement's original error is more informative than the exception that the operation turned it into.
-            raise operation_failed(branch.failure or error, key) from error
+            raise _reported(failure, key, is_disconnected=session.closed) from error
         finally:
             branch.end()
             session.changed = session.changed or branch.leaves
@@ -249,6 +253,30 @@ class Runner:
 
 class _Stale(Exception):
     """The connection was lost before anything was begun on it."""
+
+
+def _reported(error: BaseException, key: BranchId, *, is_disconnected: bool) -> Refuse | Unavailable:
+    """Like `operation_failed`, but also logs the cause of a `connection_lost`.
+
+    is_disconnected: `error` has closed the branch's connection. Otherwise the operation's own code has raised it, for
+        example because another server is down.
+    """
+    if is_loss(error):
+        if is_disconnected:
+            _log.warning("%s lost its database connection: %s", name_of_work(key), said(error))
+        else:
+            remember(key, error, CONNECTION_LOST)
+            log_exception(_log, "%s failed with an error that can be retried", key, error)
+    return operation_failed(error, key)
+
+
+def _follows_from(error: BaseException | None, earlier: BaseException) -> bool:
+    """Whether `earlier` is in the chain of exceptions that ends with `error`."""
+    seen: set[int] = set()  # a chain of causes can have a cycle
+    while error is not None and error is not earlier and id(error) not in seen:
+        seen.add(id(error))
+        error = error.__cause__ or error.__context__
+    return error is earlier
 
 
 def operation_failed(error: BaseException, key: BranchId) -> Refuse | Unavailable:

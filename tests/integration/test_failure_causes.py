@@ -2,9 +2,10 @@
 
 import asyncio
 import shutil
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
+from sqlalchemy import text
 
 from outlast import Branch, Client, Operations, Refuse, Saga, TransactionAborted
 from outlast.cluster.commands.tx.output import print_transaction
@@ -145,6 +146,114 @@ async def test_an_operations_own_os_error_is_named_whatever_its_reason(node, sea
         ended = await client.get(saga.gid, wait="ended")
     assert ended.committed
     assert ended.branches[0].exception is None
+
+
+BOOK = text("INSERT INTO booking VALUES (1)")
+
+
+def send_mail():
+    raise ConnectionRefusedError("the mail server is down")
+
+
+async def fails_in_an_async_session(branch) -> None:
+    async with branch.session() as session:
+        await session.execute(BOOK)
+        send_mail()
+
+
+def fails_in_a_session(branch) -> None:
+    with branch.session() as session:
+        session.execute(BOOK)
+        send_mail()
+
+
+def catches_the_error_outside_the_session(branch) -> None:
+    with suppress(OSError):
+        fails_in_a_session(branch)
+
+
+def converts_the_error_outside_the_session(branch) -> None:
+    try:
+        fails_in_a_session(branch)
+    except OSError as error:
+        raise LookupError from error
+
+
+async def cancels_a_session_in_another_task(branch) -> None:
+    has_written = asyncio.Event()
+
+    async def book():
+        async with branch.session() as session:
+            await session.execute(BOOK)
+            has_written.set()
+            await asyncio.Event().wait()
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(book())
+        await has_written.wait()
+        send_mail()
+
+
+def fails_in_a_transaction_block(branch) -> None:
+    with branch.session() as session, session.begin():
+        session.execute(BOOK)
+        send_mail()
+
+
+def fails_in_a_nested_block(branch) -> None:
+    with branch.session() as session, session.begin_nested():
+        session.execute(BOOK)
+        send_mail()
+
+
+async def failed_booking(seats, database, function):
+    """Runs `function` in a two-phase commit, and returns its branch."""
+    operations = Operations()
+    operations.operation("book")(function)
+    await database.run("CREATE TABLE booking (seat int)")
+    async with seats(operations) as client:
+        txn = await client.submit([Branch("seats", {"op": "book"})], wait="ended", timeout_s=60)
+    assert txn.aborted
+    return txn.branches[0]
+
+
+@pytest.mark.parametrize(
+    ("databases", "function"),
+    [
+        ("postgres", fails_in_an_async_session),
+        ("postgres", cancels_a_session_in_another_task),
+        ("mariadb", fails_in_an_async_session),
+        ("mariadb", fails_in_a_session),
+        ("mariadb", catches_the_error_outside_the_session),
+        ("mariadb", converts_the_error_outside_the_session),
+        ("mariadb", cancels_a_session_in_another_task),
+    ],
+    indirect=["databases"],
+)
+async def test_an_os_error_that_ends_a_session_is_named_and_logged(seats, database, caplog, function):
+    branch = await failed_booking(seats, database, function)
+    assert (branch.reason, branch.exception) == ("connection_lost", "ConnectionRefusedError")
+    assert "in send_mail" in caplog.text
+    assert "lost its database connection" not in caplog.text
+
+
+@pytest.mark.parametrize("databases", ["postgres", "mariadb"], indirect=True)
+@pytest.mark.parametrize("function", [fails_in_a_transaction_block, fails_in_a_nested_block])
+async def test_an_exception_that_rolls_back_a_transaction_block_is_logged(seats, database, caplog, function):
+    await failed_booking(seats, database, function)
+    assert "in send_mail" in caplog.text
+
+
+@pytest.mark.parametrize("databases", ["mariadb"], indirect=True)
+async def test_a_connection_that_is_lost_in_a_session_is_not_blamed_on_the_operation(seats, database, caplog):
+    async def book(branch) -> None:
+        async with branch.session() as session:
+            await database.run(f"KILL {await session.scalar(text('SELECT CONNECTION_ID()'))}")
+            await session.execute(text("SELECT SLEEP(1)"))
+
+    branch = await failed_booking(seats, database, book)
+    assert (branch.reason, branch.exception) == ("connection_lost", None)
+    assert "lost its database connection" in caplog.text
 
 
 @pytest.mark.parametrize("databases", ["postgres", "mariadb"], indirect=True)
