@@ -103,6 +103,11 @@ _log = logging.getLogger(__name__)
 THREAD_LIMIT: Final = 64
 """Twice the default number of work connections, so that a few stuck functions delay nobody else."""
 
+_WRAPPED_REFUSAL: Final = (
+    "This exception wraps a Refuse, so callers see operation_failed. To report the refusal's reason, let the Refuse "
+    "itself propagate."
+)
+
 
 class Operations:
     """A registry of named operations; fill it at import time, then give it to a resource manager.
@@ -596,6 +601,9 @@ def refusal_of(error: BaseException, about: BranchId | str) -> Refuse:
     """
     if isinstance(error, Refuse):
         return error
+    # Unlike `add_note` alone, this also works for an exception that is a frozen dataclass.
+    if isinstance(error.__cause__, Refuse) and _WRAPPED_REFUSAL not in vars(error).setdefault("__notes__", []):
+        error.add_note(_WRAPPED_REFUSAL)
     if isinstance(about, BranchId):
         remember(about, error)
         log_exception(_log, "unhandled exception in %s", about, error)

@@ -11,7 +11,7 @@ from ...errors import BadRequest, Conflict, NoLeader, NotFound, NotLeader, Outco
 from ...leader.requests import ANSWERS_WITHIN_S, HELD_AT_MOST_S
 from ...leader.waiting import Awaited, Waiting
 from ...ledger.generated_keys import given
-from ...protocol.causes import OPERATION_FAILED, is_compensation_failure
+from ...protocol.causes import is_compensation_failure
 from ...protocol.entries import Decided
 from ...protocol.registry import PROTOCOLS, owed_branches
 from ...protocol.transaction import NOTHING_HEARD, Decision, Transaction
@@ -213,7 +213,7 @@ class Transactions(RouteGroup):
             self._require_access(request, gid)
             past = self._ledger.from_past(gid)
             txn = self._requests.read(gid) if past is None else past
-            has_soft_state = txn.ended_at is None or OPERATION_FAILED in (txn.reason or "")
+            has_soft_state = txn.ended_at is None or _may_have_exceptions(txn)
             if has_soft_state and not self._driver.leading and self._log.leadership().leader is not None:
                 raise NotLeader("only the leader knows what is delaying a transaction, and which exceptions occurred")
             if past is not None:
@@ -450,6 +450,15 @@ def _waits(missing: Waiting, sagas: str) -> bool:
 def _page(rows: list[bytes], more: str | None) -> bytes:
     """Join transactions that are JSON already into one answer, so that no long list is encoded at once."""
     return b'{"transactions":[' + b",".join(rows) + b'],"next":' + json_bytes(more) + b"}"
+
+
+def _may_have_exceptions(txn: Transaction) -> bool:
+    """Whether the leader may remember an exception for a transaction that has ended.
+
+    The reason for an abort does not tell: it names only the first refusal, or a client's request. After a commit, every
+    call has succeeded in the end, unless an operator has resolved its branch.
+    """
+    return txn.decision is Decision.ABORT or any(branch.resolved is not None for branch in txn.branches)
 
 
 def _owner_of(txn: Transaction, name: str) -> str | None:

@@ -2,9 +2,11 @@
 
 import decimal
 from contextlib import AsyncExitStack
+from dataclasses import dataclass
 
 import pytest
 
+from outlast import Client, Refuse, Saga
 from outlast.participants import failed_operations, tracebacks
 from outlast.participants.failed_operations import described, remember
 from outlast.participants.manager import BranchId
@@ -57,16 +59,24 @@ def test_a_string_such_as_false_does_not_opt_in():
 
 
 class Failing(PerBranchManager):
+    error = KeyError
+
     async def prepare(self, branch, payload):
-        raise KeyError(branch)
+        raise self.error
+
+    async def do(self, branch, payload):
+        raise self.error
+
+    async def undo(self, branch, payload, done): ...
 
     async def commit(self, branch): ...
 
     async def abort(self, branch): ...
 
 
-@pytest.mark.slow
-async def test_a_follower_shows_the_exception_of_an_ended_transaction(tmp_path):
+@pytest.fixture
+async def failing_cluster(tmp_path):
+    """A leader, a follower, and the manager of their participant `stock`."""
     replicas = Replicas(("n1", "n2", "n3"))
     async with AsyncExitStack() as stack:
         leader, follower, _ = [
@@ -75,10 +85,71 @@ async def test_a_follower_shows_the_exception_of_an_ended_transaction(tmp_path):
         ]
         replicas.lead("n1")
         await eventually(lambda: leader.node.driver.leading)
-        await leader.register("stock", (await stack.enter_async_context(serving(Failing(tmp_path / "b.db")))).url)
-        gid = (await leader.submit("stock", wait="ended")).json["gid"]
-        await eventually(lambda: (txn := follower.node.ledger.get(gid)) and txn.ended_at)
-        assert (await follower.show(gid))["branches"][0]["exception"] == "KeyError"
+        manager = Failing(tmp_path / "b.db")
+        await leader.register("stock", (await stack.enter_async_context(serving(manager))).url)
+        yield leader, follower, manager
+
+
+async def exception_after_end(node, gid):
+    await eventually(lambda: (txn := node.node.ledger.get(gid)) and txn.ended_at)
+    return (await node.show(gid))["branches"][0].get("exception")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("error", "reason"), [(KeyError, "operation_failed"), (TimeoutError, "too_slow")])
+async def test_a_follower_shows_the_exception_of_an_ended_transaction(failing_cluster, error, reason):
+    leader, follower, manager = failing_cluster
+    manager.error = error
+    txn = (await leader.submit("stock", wait="ended")).json
+    assert txn["reason"] == f"stock refused: {reason}"
+    assert await exception_after_end(follower, txn["gid"]) == error.__name__
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outcome", ["aborted", "committed"])
+async def test_a_follower_shows_an_exception_that_the_reason_does_not_mention(failing_cluster, outcome):
+    leader, follower, _ = failing_cluster
+    plan = Saga(retry_errors=True)
+    (plan.step if outcome == "aborted" else plan.retry)("stock", {})
+
+    async def has_failed():
+        return "exception" in (await leader.show(gid))["branches"][0]
+
+    async with Client([leader.url]) as client:
+        gid = (await client.submit(plan, wait="none", timeout_s=600)).gid
+        await eventually(has_failed, "the step's exception", pause_s=0.02)
+        if outcome == "aborted":
+            await client.abort(gid)
+        else:
+            resolution = {"branch": "stock", "outcome": "commit", "note": "done manually"}
+            reply = await leader.call("POST", f"/v1/transactions/{gid}/resolve", resolution)
+            assert reply.status == 200, reply.json
+        assert (await client.get(gid, wait="ended")).state == outcome
+    assert [await exception_after_end(node, gid) for node in (leader, follower)] == ["KeyError", "KeyError"]
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    pass
+
+
+@pytest.mark.parametrize("kind", [RuntimeError, FrozenError])
+def test_an_exception_that_wraps_a_refusal_is_logged_with_the_remedy(caplog, kind):
+    error, key = kind(), BranchId("failing-1-3", kind.__name__)
+    try:
+        raise error from Refuse("insufficient_funds")
+    except kind:
+        assert [refusal_of(error, key).reason for _ in range(2)] == ["operation_failed"] * 2
+    assert "Refuse: insufficient_funds" in caplog.text
+    assert "let the Refuse itself propagate" in caplog.text
+    assert len(error.__notes__) == 1
+
+
+def test_an_exception_with_another_cause_gets_no_note():
+    error = RuntimeError()
+    error.__cause__, error.__context__ = KeyError(), Refuse("insufficient_funds")
+    refusal_of(error, KEY)
+    assert not hasattr(error, "__notes__")
 
 
 def test_a_retry_that_fails_in_the_same_way_is_logged_in_one_line(caplog, monkeypatch):
