@@ -14,6 +14,7 @@
     bridge               runs a thread's statements in the task of its call
     sync_branch          the base class of the branches that functions receive in a thread
     tracking             sees the statements and blocks that a function starts on an async branch
+    overlaps             notices statements that the driver rejects because its connection is busy
     dropped              reports coroutines that are dropped without being awaited
     missing_await        fails a call, or warns, because of such a coroutine
     unwinding            tells whether an exception has caused a coroutine to be dropped

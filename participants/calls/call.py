@@ -16,7 +16,7 @@
     never awaits any other coroutine                              raises an alarm, or logs a warning
     drops an async generator that holds a block                   waits until the event loop has closed it
     never enters or never leaves a block                          not_entered
-    runs two statements at once                                   concurrent_statements
+    runs two statements at once                                   concurrent_statements, or an alarm (see `overlaps`)
     rolls back a block, and with it the writes of other code      work_discarded, or an alarm (see `rollbacks`)
     leaves unsaved changes in a session of its own                raises an alarm (see `other_sessions`)
     catches a lock timeout, and does not repeat the statement     raises an alarm (see `caught_errors`)
@@ -52,6 +52,7 @@ from .missing_await import never_awaited, settle_dropped, unfinished_elsewhere, 
 from .new_tasks import is_unstarted, on_new_task
 from .outcomes import Refuse, ungrouped
 from .outside_writes import watch_libraries
+from .overlaps import fail_for_overlap, is_caused_by_overlap, report_overlaps
 from .placement import Placement
 from .references import close_cancelled, follow_task, tasks_of, watch_dropped_coroutines
 from .returned_futures import RETURNED_FUTURE, is_unconfirmed_future
@@ -128,15 +129,18 @@ class Call(NamedTuple):
         call = self._begin(branch)
         call.task, call.is_async = asyncio.current_task(), self.placement is None
         limit = WorkLimit(within_s)
+        timeout = asyncio.timeout_at(limit.deadline_s)
         try:
-            async with asyncio.timeout_at(limit.deadline_s):
+            async with timeout:
                 with self._watch_refusals(call):
                     value = await self._completed(call, limit.deadline_s)
-        except Exception as error:  # noqa: BLE001
+        except Exception as error:
             limit.report_overrun(_key_of(branch), self.name)
             if isinstance(cause := _driver_error(error), TimeoutError):
                 limit.report(_key_of(branch), cause)
             await _cancel_statement(call)
+            if call.mistake is None and timeout.expired() and is_caused_by_overlap(call, error):
+                raise TimeoutError from error  # the deadline has made several tasks roll back their blocks at once
             _raise_mistake(call, error)
             raise _driver_error(error)  # noqa: B904  # it may have a cause of its own
         limit.report_overrun(_key_of(branch), self.name)
@@ -190,6 +194,7 @@ class Call(NamedTuple):
             call.failed = True
             call.failed_tasks.clear()
             _discard_unstarted(call, error)
+            _give_up_connection(call)
             raise
         finally:
             call.over = True
@@ -265,6 +270,14 @@ def _discard_unstarted(call: RunningCall, error: BaseException) -> None:
         coroutine.close()
 
 
+def _give_up_connection(call: RunningCall) -> None:
+    """Tells the branch if tasks of a failed call may go on using the driver's connection, as after a `gather`."""
+    has_access = call.pooled is not None or call.rejected
+    if has_access and call.tree.has_tasks and any(tasks_of(call)):
+        branch: Any = call.branch
+        branch.is_still_in_use = True
+
+
 async def _cancel_statement(call: RunningCall) -> None:
     """Frees the connection for the rollback, for example after a `gather` that failed early."""
     if (task := call.busy) is not None:
@@ -281,6 +294,7 @@ def _require_complete(call: RunningCall, value: object) -> None:
         call.fail("is_generator", "returned a context manager, whose code does not run: enter it in a `with` block")
     close_cancelled(call)
     settle_dropped(call)
+    report_overlaps(call)
     for coroutine in call.elsewhere.copy().values():
         if inspect.getcoroutinestate(coroutine) != inspect.CORO_CLOSED:
             unfinished_elsewhere(call, coroutine)
@@ -346,6 +360,8 @@ def _report_outside_work(call: RunningCall, value: object) -> None:
 def _raise_mistake(call: RunningCall, error: Exception) -> None:
     """Raises the recorded mistake, if any: it says more than the exception that followed from it."""
     settle_dropped(call, error)
+    if is_caused_by_overlap(call, error):
+        fail_for_overlap(call)
     if call.mistake is not None and call.mistake is not error:
         raise call.mistake from error
 

@@ -9,11 +9,11 @@ import asyncio
 import logging
 import time
 import weakref
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine, Hashable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum, auto
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from .call_site import CallSite
 from .dropped_generators import DroppedGenerators
@@ -49,6 +49,17 @@ class OutsideWrites(Enum):
     """The write runs: the application has declared outside effects with `undo_refused=True`."""
 
 
+class Retry(NamedTuple):
+    """What counts as a retry of rejected work (see `overlaps`).
+
+    identity: equal for the same statement or block.
+    bystanders: the tasks or threads that were running alongside. They run the same code, but for work of their own.
+    """
+
+    identity: Hashable
+    bystanders: weakref.WeakSet[object]
+
+
 class RunningCall:
     """One call of a registered function. name: the function, for messages."""
 
@@ -64,6 +75,7 @@ class RunningCall:
         "failed_tasks",
         "followed",
         "generators",
+        "has_repeated",
         "history",
         "in_batch",
         "in_thread",
@@ -78,6 +90,7 @@ class RunningCall:
         "over",
         "own_timeouts",
         "pooled",
+        "rejected",
         "reports_failed_tasks",
         "restarts",
         "task",
@@ -140,6 +153,10 @@ class RunningCall:
         self.generators = DroppedGenerators()
         self.busy: asyncio.Task[Any] | None = None
         """The task whose statement is running."""
+        self.rejected: dict[object, Retry | None] = {}
+        """What the driver has rejected because its connection was busy, each with what identifies a retry, if any."""
+        self.has_repeated = False
+        """The function seems to have retried such work."""
         self.tasks: set[asyncio.Task[Any]] = set()
         """The tasks that have run statements, or that hold the branch."""
         self.failed_tasks: list[asyncio.Task[Any]] = []

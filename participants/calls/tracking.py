@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from .call_site import CallSite
 from .outcomes import Refuse
+from .overlaps import Attempt, entry_from, note_rejection
 from .running import RunningCall, call_of, current_call, used_too_late
 from .write_recognition import may_write
 from .write_recording import run_noted
@@ -135,6 +136,11 @@ def tracked[T](branch: object, name: str, manager: AbstractContextManager[T]) ->
     return manager if call is None else TrackedSyncBlock(call, name, manager)
 
 
+def _entry(call: RunningCall) -> Attempt:
+    """For `__enter__` and `__aenter__`: recognizes a retry of the `with` statement that has called them."""
+    return Attempt(call, partial(entry_from, sys._getframe(2)))  # noqa: SLF001
+
+
 class TrackedSyncBlock[T]:
     """A block of a synchronous branch, which the method `name` has made: it must be entered and left."""
 
@@ -153,7 +159,8 @@ class TrackedSyncBlock[T]:
 
     def __enter__(self) -> T:
         try:
-            lent = self._manager.__enter__()
+            with _entry(self._call):
+                lent = self._manager.__enter__()
         except BaseException:
             self._call.blocks.pop(self, None)  # the function sees the error
             raise
@@ -165,10 +172,18 @@ class TrackedSyncBlock[T]:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
+        self._note_rejection(error)
         try:
             return self._manager.__exit__(kind, error, traceback)
+        except Exception as failure:
+            self._note_rejection(failure)
+            raise
         finally:
             self._call.blocks.pop(self, None)
+
+    def _note_rejection(self, error: BaseException | None) -> None:
+        if self._call.on_sqlite:  # on PostgreSQL, the connection reports its own rejections
+            note_rejection(self._call, error)
 
 
 class _TrackedBlock:
@@ -192,7 +207,8 @@ class _TrackedBlock:
     async def __aenter__(self) -> Any:
         try:
             await self._call.generators.wait_to_use_branch()
-            lent = await self._manager.__aenter__()
+            with _entry(self._call):
+                lent = await self._manager.__aenter__()
         except BaseException:
             self._call.blocks.pop(self, None)  # the function sees the error
             raise

@@ -22,6 +22,7 @@ fractions           reports a fraction that asyncpg would truncate
 psycopg_values      converts values for code that was written for psycopg
 advisory_locks      warns about advisory locks that do not last until the commit
 proxies             wraps the asyncpg objects that can set a savepoint
+overlaps            sees the statements that asyncpg rejects because its connection is busy
 sandbox             a transaction that is never committed, for tests
 application         an application's own asyncpg connection as a branch
 sync_application    an application's own psycopg, Django or SQLAlchemy connection as a branch

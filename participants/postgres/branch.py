@@ -15,6 +15,7 @@ from ..events.event import Publishes
 from ..manager import BranchId
 from .advisory_locks import report_session_lock
 from .errors import kind_of_contention
+from .overlaps import watch_overlaps
 from .parameters import ParameterChecks
 from .savepoints import SavepointBlock, Savepoints
 from .sync_branch import SyncPostgresBranch, collected
@@ -50,12 +51,14 @@ class PostgresBranch(Publishes):
         "_first_statement",
         "_left_transaction",
         "_over",
+        "_overlaps",
         "_proxy",
         "_savepoints",
         "_unused",
         "_wrote_after_leaving",
         "branch",
         "gid",
+        "is_still_in_use",
         "leaves",
         "locks",
         "notifies",
@@ -75,6 +78,8 @@ class PostgresBranch(Publishes):
         """The operation has ended its transaction, and may have committed a write since then."""
         self.leaves = False
         """The branch may leave advisory locks, prepared statements or codecs, which outlive the transaction."""
+        self.is_still_in_use = False
+        """The operation has failed, and left tasks running that can reach the connection without the branch."""
         self.locks = False
         """The branch may hold an advisory lock or a table lock, neither of which gives it a transaction id."""
         self.notifies = False
@@ -91,7 +96,8 @@ class PostgresBranch(Publishes):
         self._wrote_after_leaving = False
         self._over = False
         self._proxy: Any = None
-        self._savepoints = Savepoints(self._live_connection, self.events)
+        self._overlaps = watch_overlaps(connection, self)
+        self._savepoints = Savepoints(self._live_connection, self.events, self._overlaps)
 
     @property
     def idempotency_key(self) -> str:
@@ -227,6 +233,7 @@ class PostgresBranch(Publishes):
     def end(self) -> None:
         """Invalidates the branch after its operation has returned."""
         self._over = self.ended = True
+        self._overlaps.branch_id = 0
         self._check_transaction()
 
     def _check_transaction(self) -> None:

@@ -177,6 +177,7 @@ class Runner:
                 # The operation's role may lack the privilege, but its deferred triggers have yet to run.
                 insert = publication(self._dialect, branch.events)
                 await connection.execute(f"{_SAVE_ROLE}; {OWN_USER}; {insert}; {_RESTORE_ROLE}")
+            branch.is_still_in_use = False  # an override of `Operations.run` may have handled a failed call
             return result
         except asyncpg.PostgresError as error:
             if _is_lost(connection, error):
@@ -212,6 +213,8 @@ class Runner:
             raise refusal_of(error, key) from error
         finally:
             branch.end()
+            if branch.is_still_in_use:
+                connection.terminate()  # after a rollback, those tasks would autocommit, or write in the next branch
             if branch.leaves:
                 self._used_up.add(connection)
 

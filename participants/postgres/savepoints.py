@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from ..calls.rollbacks import RollbackGuard
 from ..events.event import Published
+from .overlaps import OverlapWatch
 
 _EVENT_COUNT: Final = "outlast.event_count"
 _KEYWORD: Final = re.compile(r"\b(?:savepoint|rollback|release)\b")
@@ -43,8 +44,8 @@ class Savepoints:
     Blocks need not nest properly: a session may commit or roll back while a block that began later is still open.
     """
 
-    def __init__(self, connection: Callable[[], Any], events: list[Published]) -> None:
-        self._connection, self._events = connection, events
+    def __init__(self, connection: Callable[[], Any], events: list[Published], overlaps: OverlapWatch) -> None:
+        self._connection, self._events, self._overlaps = connection, events, overlaps
         self._open: list[Savepoint] = []
         self._numbers = itertools.count(1)
         self.needed_transaction = False
@@ -103,7 +104,8 @@ class Savepoints:
     async def run[T](self, query: str, method: Callable[..., Awaitable[T]], /, *arguments: Any, **options: Any) -> T:
         """Calls a method of asyncpg that runs `query`, and discards the events that the query rolls back."""
         if not mentions_savepoints(query):
-            return await method(*arguments, **options)
+            with self._overlaps.attempt(query, arguments):
+                return await method(*arguments, **options)
         if query.startswith(("SAVEPOINT", "RELEASE SAVEPOINT")):  # as Django sends them for an `atomic` block
             self._note_savepoint_statement()
         for savepoint in self._open:

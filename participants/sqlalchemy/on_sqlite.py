@@ -7,12 +7,14 @@ from contextvars import ContextVar
 from functools import cache
 from typing import Any
 
-from sqlalchemy import Engine, create_engine
+from sqlalchemy import Engine, ExceptionContext, create_engine, event
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from outlast.coordinator.client.coroutines import run_now
 
+from ..calls.overlaps import note_rejection
+from ..calls.running import call_of
 from .session_block import NESTED, SessionBlock
 from .sqlite_locks import LockingCompiler
 from .sync_sessions import session_in
@@ -28,7 +30,7 @@ def session_on_sqlite(branch: object, connection: Any, savepoints: Any, factory:
     """A session on the DB-API connection of a `SqliteBranch`, which has these savepoints."""
     block = SessionBlock(branch, _Savepoints(savepoints))
     block.wait = run_now
-    token = _lent.set(_Connection(connection, block))
+    token = _lent.set(_Connection(branch, connection, block))
     try:
         with _engine().connect() as bind, session_in(block, bind, factory, lambda _error: None) as session:
             yield session
@@ -47,7 +49,14 @@ def _engine() -> Engine:
         do_execute=_execute,
         statement_compiler=LockingCompiler,
     )
+    event.listen(engine, "handle_error", _note_error)
     return engine
+
+
+def _note_error(context: ExceptionContext) -> None:
+    """Sees an overlap with another thread even if the function catches the error inside the block."""
+    if (connection := _lent.get(None)) is not None:
+        note_rejection(call_of(connection.branch), context.original_exception)
 
 
 def _check_isolation(_connection: object, wanted: str) -> None:
@@ -77,8 +86,8 @@ def _execute(cursor: Any, sql: str, parameters: Any, context: Any = None) -> Non
 class _Connection:
     """Turns the commits and rollbacks of one session into savepoint operations."""
 
-    def __init__(self, connection: Any, block: SessionBlock) -> None:
-        self._connection, self.block = connection, block
+    def __init__(self, branch: object, connection: Any, block: SessionBlock) -> None:
+        self.branch, self._connection, self.block = branch, connection, block
         self.cursor, self.close = connection.cursor, connection.close
 
     def create_function(self, name: str, count: int, function: Callable[..., Any], **options: Any) -> None:
