@@ -13,8 +13,9 @@ import apsw
 
 from outlast.coordinator.protocol.causes import LOCKED
 
+from ..calls.overlaps import Attempt
 from ..calls.rollbacks import RollbackGuard
-from ..calls.running import used_too_late
+from ..calls.running import call_of, used_too_late
 from ..calls.sql_text import require_sql_text
 from ..calls.tracking import tracked
 from ..calls.write_recording import note_statement
@@ -158,6 +159,16 @@ class SqliteBranch:
     ) -> Any:
         """Like `execute`, for adapters. `trace` is called before each statement runs."""
         require_sql_text(sql)
+        with self.attempt(sql, parameters):
+            return self._execute_on_new_cursor(sql, parameters, trace)
+
+    def attempt(self, sql: str, parameters: object) -> Attempt:
+        """For cursors: a context manager around a statement, which notices if another thread was using the branch."""
+        return Attempt(call_of(self), lambda: (sql, repr(parameters)))
+
+    def _execute_on_new_cursor(
+        self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: apsw.ExecTracer | None
+    ) -> _Cursor:
         cursor = _Cursor(self.live_connection())
         cursor.branch = self
         cursor.exec_trace = trace
@@ -406,7 +417,7 @@ class _Cursor(apsw.Cursor):
         return self._run(super().executemany, statements, sequenceofbindings, options)
 
     def _run(self, run: Callable[..., object], sql: str, bindings: Any, options: Mapping[str, Any]) -> apsw.Cursor:
-        with self.branch.mutex:
+        with self.branch.mutex, self.branch.attempt(sql, bindings):
             try:
                 run(sql, bindings, **options)
             except apsw.ConstraintError as error:

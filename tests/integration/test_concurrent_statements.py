@@ -263,6 +263,33 @@ async def test_a_block_that_meets_the_statement_of_another_thread_is_refused(ben
     assert await outcome(bench, function) == REFUSED
 
 
+@on("sqlite")
+@pytest.mark.parametrize("way", ["execute", "one", "cursor"])
+@pytest.mark.parametrize("is_retried", [False, True])
+async def test_a_statement_that_meets_the_statement_of_another_thread_is_reported(bench, caplog, way, is_retried):
+    running, rejected = threading.Event(), threading.Event()
+
+    def hold():
+        running.set()
+        return rejected.wait(WITHIN_S)
+
+    def function(branch):
+        cursor = branch.execute(PAY)
+        run = cursor.execute if way == "cursor" else getattr(branch, way)
+        branch.live_connection().create_scalar_function("hold", hold)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(branch.execute, "SELECT hold()")
+            assert running.wait(WITHIN_S)
+            with suppress(apsw.ThreadingViolationError):
+                run(PAY)
+            rejected.set()
+        if is_retried:
+            run(PAY)
+
+    assert await outcome(bench, function) == ((None, 2) if is_retried else REFUSED)
+    assert any("while another statement was running" in alarm for alarm in alarms(caplog)) is is_retried
+
+
 # --------------------------------------------------------------------------------------------------- correct programs
 
 
