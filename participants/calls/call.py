@@ -54,7 +54,7 @@ from .outcomes import Refuse, ungrouped
 from .outside_writes import watch_libraries
 from .overlaps import fail_for_overlap, is_caused_by_overlap, report_overlaps
 from .placement import Placement
-from .references import close_cancelled, follow_task, tasks_of, watch_dropped_coroutines
+from .references import close_cancelled, follow_task, holds, tasks_of, watch_dropped_coroutines
 from .returned_futures import RETURNED_FUTURE, is_unconfirmed_future
 from .returned_values import check_ignored_result
 from .rollbacks import report_losses
@@ -272,8 +272,10 @@ def _discard_unstarted(call: RunningCall, error: BaseException) -> None:
 
 def _give_up_connection(call: RunningCall) -> None:
     """Tells the branch if tasks of a failed call may go on using the driver's connection, as after a `gather`."""
-    has_access = call.pooled is not None or call.rejected
-    if has_access and call.tree.has_tasks and any(tasks_of(call)):
+    if not call.tree.has_tasks or (call.pooled is None and not call.rejected):
+        return
+    # Reconnecting is slow, so a task that only calls another service does not count.
+    if any(task in call.tasks or holds(task.get_coro(), (call.branch, *call.lent)) for task in tasks_of(call)):
         branch: Any = call.branch
         branch.is_still_in_use = True
 

@@ -5,7 +5,8 @@ driver knows whether two uses really overlap: a session queues its own statement
 being cancelled.
 
 A function may catch the error and retry, so the call fails only at its end, if a rejected statement or block was never
-repeated. A repetition looks much like the next item of a loop that skips errors, so it causes an alarm.
+repeated. A repetition looks much like the next item of a loop that skips errors, so it causes an alarm. So does a
+rejected query on PostgreSQL, which may have been an optional prefetch.
 """
 
 import asyncio
@@ -17,6 +18,7 @@ from weakref import WeakSet
 
 from .running import Retry, RunningCall, current_call
 from .unwinding import with_causes
+from .write_recognition import may_write
 
 _REJECTIONS: Final = {
     ("asyncpg", "InterfaceError"): "cannot perform operation: another operation is",
@@ -38,12 +40,13 @@ class Attempt:
     """A context manager around a statement, or around the beginning of a block.
 
     identify: returns a value that is equal for a retry. It is only called once the driver has rejected something.
+    query: the statement's SQL, if a rejection is to cause only an alarm when that SQL cannot write.
     """
 
-    __slots__ = ("_call", "_earlier", "_identify")
+    __slots__ = ("_call", "_earlier", "_identify", "_query")
 
-    def __init__(self, call: RunningCall | None, identify: Callable[[], Hashable]) -> None:
-        self._call, self._identify = call, identify
+    def __init__(self, call: RunningCall | None, identify: Callable[[], Hashable], query: str | None = None) -> None:
+        self._call, self._identify, self._query = call, identify, query
         self._earlier: list[object] = []
 
     def __enter__(self) -> None:
@@ -62,7 +65,8 @@ class Attempt:
             return
         if error is not None:
             if (token := _token_of(error)) is not None:
-                call.rejected[token] = Retry(self._identify(), _bystanders(call))
+                is_optional = self._query is not None and not may_write(self._query)
+                call.rejected[token] = Retry(self._identify(), _bystanders(call), is_optional)
             return
         for token in self._earlier:
             if call.rejected.pop(token, None) is not None:
@@ -97,9 +101,11 @@ def fail_for_overlap(call: RunningCall) -> None:
 
 def report_overlaps(call: RunningCall) -> None:
     """Fails a call that has returned without the rejected work, or whose retries may have undone other work."""
-    if call.rejected or (call.has_repeated and call.history.losses):
+    if not (call.rejected or call.has_repeated):
+        return
+    if call.history.losses or any(retry is None or not retry.is_optional for retry in call.rejected.values()):
         fail_for_overlap(call)
-    elif call.has_repeated:
+    else:
         call.log_alarm(_REPEATED, is_loss=True)  # not `alarm`, which would also fail the rehearsal of a correct program
 
 

@@ -54,10 +54,12 @@ class Retry(NamedTuple):
 
     identity: equal for the same statement or block.
     bystanders: the tasks or threads that were running alongside. They run the same code, but for work of their own.
+    is_optional: the work was only a query, so the function may do without a retry.
     """
 
     identity: Hashable
     bystanders: weakref.WeakSet[object]
+    is_optional: bool
 
 
 class RunningCall:

@@ -4,7 +4,7 @@ Sessions, savepoints, prepared statements and cursors reach the connection witho
 through two private attributes of the connection, which this module wraps.
 """
 
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
@@ -13,7 +13,7 @@ from ..calls.overlaps import Attempt, note_rejection
 from ..calls.running import RunningCall, calls_by_branch
 
 _RUN_PREPARED: Final = ("bind_execute", "bind_execute_many")
-_OTHER_REQUESTS: Final = ("bind", "close_portal", "close_statement", "copy_in", "copy_out", "execute", "prepare")
+_OTHER_REQUESTS: Final = ("bind", "close_portal", "close_statement", "copy_in", "copy_out", "execute")
 _PLAIN_METHODS: Final = ("get_settings", "is_connected", "is_in_transaction")
 _ENDS_BLOCK: Final = ("SAVEPOINT outlast_", "RELEASE SAVEPOINT outlast_", "ROLLBACK TO SAVEPOINT outlast_")
 
@@ -30,9 +30,12 @@ class OverlapWatch:
         """The call in progress, if any."""
         return calls_by_branch.get(self.branch_id)
 
-    def attempt(self, query: str, arguments: object) -> Attempt:
-        """Returns a context manager to put around a statement, which recognizes a retry."""
-        return Attempt(self.call, partial(_identity, query, arguments))
+    def attempt(self, query: str) -> Attempt:
+        """Returns a context manager to put around a statement, which recognizes a retry.
+
+        The arguments are ignored, because a retry may compute them again, as with a timestamp.
+        """
+        return Attempt(self.call, lambda: query, query)
 
 
 def watch_overlaps(connection: Any, branch: object) -> OverlapWatch:
@@ -47,10 +50,6 @@ def watch_overlaps(connection: Any, branch: object) -> OverlapWatch:
             connection._stmt_exclusive_section = _Section(connection._stmt_exclusive_section, watch)  # noqa: SLF001
     watch.branch_id = id(branch)
     return watch
-
-
-def _identity(query: str, arguments: object) -> Hashable:
-    return query, repr(arguments)
 
 
 class _Protocol:
@@ -72,10 +71,15 @@ class _Protocol:
             return self._target.query(query, timeout)
         return self._request(self._target.query, query, timeout)
 
+    async def prepare(self, name: str, query: str, *arguments: Any, **options: Any) -> Any:
+        # Not optional even for a query: `copy_records_to_table` begins by preparing one.
+        with Attempt(self.watch.call, lambda: query):
+            return await self._target.prepare(name, query, *arguments, **options)
+
     async def _run_prepared(
         self, method: Callable[..., Awaitable[Any]], /, state: Any, args: Any, *arguments: Any, **options: Any
     ) -> Any:
-        with self.watch.attempt(state.query, args):
+        with self.watch.attempt(state.query):
             return await method(state, args, *arguments, **options)
 
     async def _request(self, method: Callable[..., Awaitable[Any]], /, *arguments: Any, **options: Any) -> Any:

@@ -104,7 +104,7 @@ class Savepoints:
     async def run[T](self, query: str, method: Callable[..., Awaitable[T]], /, *arguments: Any, **options: Any) -> T:
         """Calls a method of asyncpg that runs `query`, and discards the events that the query rolls back."""
         if not mentions_savepoints(query):
-            with self._overlaps.attempt(query, arguments):
+            with self._overlaps.attempt(query):
                 return await method(*arguments, **options)
         if query.startswith(("SAVEPOINT", "RELEASE SAVEPOINT")):  # as Django sends them for an `atomic` block
             self._note_savepoint_statement()

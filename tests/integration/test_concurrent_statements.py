@@ -5,6 +5,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from contextvars import Context
+from uuid import uuid4
 
 import apsw
 import asyncpg
@@ -349,6 +350,54 @@ async def test_rejected_work_that_is_retried_only_raises_an_alarm(bench, caplog,
     assert await outcome(bench, function) == (None, 3)
     [alarm] = alarms(caplog)
     assert "may have lost work, because it used its branch while another statement was running" in alarm
+
+
+@on("postgres")
+@pytest.mark.parametrize("use", ["copy", "prepare", "new argument"])
+async def test_other_kinds_of_retry_only_raise_an_alarm(bench, caplog, use):
+    async def add(connection, name):
+        if use == "copy":
+            await connection.copy_records_to_table("account", records=[(name, 1)], columns=["name", "balance"])
+        elif use == "prepare":
+            await (await connection.prepare("INSERT INTO account(name, balance) VALUES ($1, 1)")).fetch(name)
+        else:
+            await connection.execute(
+                "INSERT INTO account(name, balance) VALUES ($1, length($2) / 36)", name, str(uuid4())
+            )
+
+    async def function(branch):
+        await while_busy(branch, add(branch.connection, "zoe"))
+        await add(branch.connection, "zoe")
+
+    assert await outcome(bench, function) == (None, 0)
+    assert await bench.balance("zoe") == 1
+    assert len(alarms(caplog)) == 1
+
+
+@on("postgres")
+async def test_a_rejected_query_only_raises_an_alarm(bench, caplog):
+    async def function(branch):
+        await while_busy(branch, branch.connection.fetch(READ))
+        await branch.execute(PAY)
+
+    assert await outcome(bench, function) == (None, 1)
+    [alarm] = alarms(caplog)
+    assert "may have lost work" in alarm
+
+
+@on("postgres")
+async def test_a_refusal_keeps_the_connection_if_no_task_can_reach_it(bench):
+    connections, tasks = [], []
+
+    async def function(branch):
+        connections.append(branch.driver_connection())
+        await pay_in_a_session(branch)
+        tasks.append(asyncio.create_task(asyncio.Event().wait()))
+        raise Refuse("sold_out")
+
+    assert await outcome(bench, function) == ("sold_out", 0)
+    tasks[0].cancel()
+    assert not connections[0].is_closed()
 
 
 @on("postgres")

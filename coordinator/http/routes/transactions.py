@@ -11,9 +11,9 @@ from ...errors import BadRequest, Conflict, NoLeader, NotFound, NotLeader, Outco
 from ...leader.requests import ANSWERS_WITHIN_S, HELD_AT_MOST_S
 from ...leader.waiting import Awaited, Waiting
 from ...ledger.generated_keys import given
-from ...protocol.causes import is_compensation_failure
+from ...protocol.causes import OPERATION_FAILED, is_compensation_failure, may_have_exception
 from ...protocol.entries import Decided
-from ...protocol.registry import PROTOCOLS, owed_branches
+from ...protocol.registry import PROTOCOLS, SAGA, owed_branches
 from ...protocol.transaction import NOTHING_HEARD, Decision, Transaction
 from ...reading.false_approvals import approval_warning, expresses_refusal, looks_like_refusal
 from ...reading.json_text import json_answer, json_bytes
@@ -455,10 +455,16 @@ def _page(rows: list[bytes], more: str | None) -> bytes:
 def _may_have_exceptions(txn: Transaction) -> bool:
     """Whether the leader may remember an exception for a transaction that has ended.
 
-    The reason for an abort does not tell: it names only the first refusal, or a client's request. After a commit, every
-    call has succeeded in the end, unless an operator has resolved its branch.
+    Ordinary commits and refusals are ruled out, so that a follower can report them without waiting for the leader.
     """
-    return txn.decision is Decision.ABORT or any(branch.resolved is not None for branch in txn.branches)
+    if any(branch.resolved is not None for branch in txn.branches):
+        return True
+    if txn.decision is not Decision.ABORT:
+        return False
+    refusals = [branch.reason for branch in txn.branches if branch.reason is not None]
+    if txn.protocol == SAGA and not refusals:
+        return True  # a step may have been failing when the saga timed out or was cancelled
+    return OPERATION_FAILED in (txn.reason or "") or any(map(may_have_exception, refusals))
 
 
 def _owner_of(txn: Transaction, name: str) -> str | None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from outlast import Client, Refuse, Saga
+from outlast.coordinator.http.forwarder import Forwarder
 from outlast.participants import failed_operations, tracebacks
 from outlast.participants.failed_operations import described, remember
 from outlast.participants.manager import BranchId
@@ -126,6 +127,25 @@ async def test_a_follower_shows_an_exception_that_the_reason_does_not_mention(fa
             assert reply.status == 200, reply.json
         assert (await client.get(gid, wait="ended")).state == outcome
     assert [await exception_after_end(node, gid) for node in (leader, follower)] == ["KeyError", "KeyError"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", ["2pc", "saga"])
+async def test_a_follower_shows_an_ordinary_refusal_without_asking_the_leader(failing_cluster, monkeypatch, protocol):
+    leader, follower, manager = failing_cluster
+    manager.error = Refuse("sold_out")
+    async with Client([leader.url]) as client:
+        gid = (await client.submit([{"participant": "stock", "payload": {}}], protocol=protocol, wait="ended")).gid
+    await eventually(lambda: (txn := follower.node.ledger.get(gid)) and txn.ended_at)
+    forwarded, exchange = [], Forwarder.exchange
+
+    async def counted(self, request, *arguments):
+        forwarded.append(request.path)
+        return await exchange(self, request, *arguments)
+
+    monkeypatch.setattr(Forwarder, "exchange", counted)
+    assert "sold_out" in (await follower.show(gid))["reason"]
+    assert not forwarded
 
 
 @dataclass(frozen=True)
