@@ -72,7 +72,6 @@ class _Protocol:
         return self._request(self._target.query, query, timeout)
 
     async def prepare(self, name: str, query: str, *arguments: Any, **options: Any) -> Any:
-        # Not optional even for a query: `copy_records_to_table` begins by preparing one.
         with Attempt(self.watch.call, lambda: query):
             return await self._target.prepare(name, query, *arguments, **options)
 

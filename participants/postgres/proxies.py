@@ -57,7 +57,9 @@ class ConnectionProxy(_ConnectionProxy):  # type: ignore[misc]  # asyncpg has no
 
     def _copy_in(self, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         note_write(self._branch)
-        return method(*arguments, **options)
+        table = arguments[0] if arguments else options.get("table_name")
+        # The driver sends different requests once it has cached the table's columns, so they cannot identify a retry.
+        return _run_named(self._savepoints, f"COPY {table} FROM STDIN", method, *arguments, **options)
 
 
 class _StatementProxy:

@@ -354,7 +354,8 @@ async def test_rejected_work_that_is_retried_only_raises_an_alarm(bench, caplog,
 
 @on("postgres")
 @pytest.mark.parametrize("use", ["copy", "prepare", "new argument"])
-async def test_other_kinds_of_retry_only_raise_an_alarm(bench, caplog, use):
+@pytest.mark.parametrize("is_cached", [False, True])
+async def test_other_kinds_of_retry_only_raise_an_alarm(bench, caplog, use, is_cached):
     async def add(connection, name):
         if use == "copy":
             await connection.copy_records_to_table("account", records=[(name, 1)], columns=["name", "balance"])
@@ -366,7 +367,9 @@ async def test_other_kinds_of_retry_only_raise_an_alarm(bench, caplog, use):
             )
 
     async def function(branch):
-        await while_busy(branch, add(branch.connection, "zoe"))
+        if is_cached:
+            await add(branch.connection, "xia")
+        await asyncio.gather(add(branch.connection, "yan"), add(branch.connection, "zoe"), return_exceptions=True)
         await add(branch.connection, "zoe")
 
     assert await outcome(bench, function) == (None, 0)
