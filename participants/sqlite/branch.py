@@ -167,7 +167,7 @@ class SqliteBranch:
         return Attempt(call_of(self), lambda: (sql, repr(parameters)))
 
     def _execute_on_new_cursor(
-        self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: apsw.ExecTracer | None
+        self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: "apsw.ExecTracer | None"
     ) -> _Cursor:
         cursor = _Cursor(self.live_connection())
         cursor.branch = self
