@@ -30,7 +30,11 @@ pytestmark = [known_bad, pytest.mark.slow, pytest.mark.filterwarnings("ignore::s
 
 def events_outlive_savepoints(patch):
     original = savepoints.Savepoints.__init__
-    patch.setattr(savepoints.Savepoints, "__init__", lambda self, connection, _events: original(self, connection, []))
+
+    def without_events(self, connection, _events, overlaps):
+        original(self, connection, [], overlaps)
+
+    patch.setattr(savepoints.Savepoints, "__init__", without_events)
 
 
 def sql_savepoints_go_unnoticed(patch):
