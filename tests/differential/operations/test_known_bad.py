@@ -1,5 +1,6 @@
 """The generated programs catch each of these deliberately broken adapters."""
 
+import importlib
 import itertools
 
 import pytest
@@ -38,6 +39,8 @@ def events_outlive_savepoints(patch):
 
 
 def sql_savepoints_go_unnoticed(patch):
+    # If this module were first imported during the patch, it would keep the broken function for later tests.
+    importlib.import_module("outlast.participants.postgres.proxies")
     patch.setattr(savepoints, "mentions_savepoints", lambda _query: False)
 
 
