@@ -580,7 +580,7 @@ VARIANTS: Mapping[str, Variant] = {
         sagas=True,
     ),
     "an empty undo leaves no tombstone": Variant(
-        first=243,
+        first=486,
         classes=Classes(bank=BuriesNothing),
         caught_by=("sagas undone",),
         often=(refused_while_late, refused_while_late),
