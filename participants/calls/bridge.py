@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from .generator_exit import Cleanup, cleanup_in_thread, running_cleanup
-from .running import RunningCall, current_call, used_too_late
+from .running import RunningCall, current_call, is_function_thread, used_too_late
 from .write_history import Blocks, entered_blocks
 
 
@@ -46,13 +46,13 @@ class Bridge:
         if self.on_loop:
             raise RuntimeError("a synchronous branch cannot be used on the event loop, which it would block forever")
         reply: Future[T] = Future()
-        thread = None if current_call.get() is self.call else threading.get_ident()
+        thread = None if is_function_thread(self.call) else threading.get_ident()
         with self._lock:
             if self._is_closed:
                 reply.cancel()
             else:
                 self.is_used |= sends_sql
-                if thread is None:
+                if current_call.get() is self.call:
                     self._outer_blocks = entered_blocks.get()
                 request = partial(self._on_behalf_of, thread, self._outer_blocks, running_cleanup(), work)
                 self._requests.append((reply, request))

@@ -1,4 +1,4 @@
-"""Notices statements that a driver has rejected because another task or thread was using the branch's connection.
+"""Notices statements that asyncpg has rejected because another task or thread was using the branch's connection.
 
 The database never sees such a statement, so its transaction stays valid, and could commit without that work. Only the
 driver knows whether two uses really overlap: a session queues its own statements, and a statement waits for one that is
@@ -6,7 +6,7 @@ being cancelled.
 
 A function may catch the error and retry, so the call fails only at its end, if a rejected statement or block was never
 repeated. A repetition looks much like the next item of a loop that skips errors, so it causes an alarm. So does a
-rejected query on PostgreSQL, which may have been an optional prefetch.
+rejected query, which may have been an optional prefetch.
 """
 
 import asyncio
@@ -20,11 +20,8 @@ from .running import Retry, RunningCall, current_call
 from .unwinding import with_causes
 from .write_recognition import may_write
 
-_REJECTIONS: Final = {
-    ("asyncpg", "InterfaceError"): "cannot perform operation: another operation is",
-    ("apsw", "ThreadingViolationError"): "",
-}
-"""The beginning of each driver's message, by the package and name of the exception's class."""
+_REJECTION: Final = "cannot perform operation: another operation is"
+"""The beginning of the message of asyncpg's `InterfaceError`."""
 
 _ADVICE: Final = (
     "a branch has one connection, so run its statements, sessions and savepoints one after the other, or under a lock"
@@ -133,9 +130,9 @@ def _current_task() -> asyncio.Task[object] | None:
 def _token_of(error: BaseException | None) -> object | None:
     """Stands for the rejection that `error` is or wraps. The exception itself would keep its frames alive."""
     while error is not None:
-        beginning = _REJECTIONS.get((type(error).__module__.partition(".")[0], type(error).__name__))
-        if beginning is not None and str(error).startswith(beginning):
+        package = type(error).__module__.partition(".")[0]
+        if (package, type(error).__name__) == ("asyncpg", "InterfaceError") and str(error).startswith(_REJECTION):
             token: object = vars(error).setdefault("_outlast_token", object())
             return token
-        error = error.__cause__ if type(error).__module__.startswith(("sqlalchemy.", "sqlite3")) else None
+        error = error.__cause__ if package == "sqlalchemy" else None
     return None

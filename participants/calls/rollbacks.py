@@ -16,7 +16,7 @@ from typing import Final
 from .dropped_generators import Drop, current_drop
 from .generator_exit import Cleanup, is_left_on_purpose, running_cleanup
 from .left_tasks import is_queue_worker
-from .running import RunningCall, call_of
+from .running import RunningCall, call_of, is_function_thread
 from .task_tree import AnyTask
 from .write_history import Block, Writes
 from .write_recognition import Effect
@@ -71,6 +71,8 @@ class RollbackGuard:
         self._branch, self._name = branch, name
         self._block = Block()
         self._opener: AnyTask | None = None
+        self._has_all_threads = False
+        """On SQLite, other threads are assumed to work for a block that the function's own thread has opened."""
         self._first_position = 0
         self._added_position = 0
         """The position at which an object was last added to the block's session."""
@@ -162,6 +164,7 @@ class RollbackGuard:
         if call is None:
             return 0
         self._opener = self._opener or task_of(call)
+        self._has_all_threads |= call.on_sqlite and not call.history.has_own_loop and is_function_thread(call)
         if call.tree.has_tasks:
             self._adopt_workers(call)
         position = call.history.add_savepoint()
@@ -197,8 +200,9 @@ class RollbackGuard:
         is_unwanted = is_accidental and (is_left_on_purpose() or (drop is not None and drop.is_awaited))
         # A block can move on to other tasks, for example in a generator that is driven by `wait_for(anext(...))`.
         has_moved = self._opener is not None and self._opener.done()
+        owns_all = has_moved or self._has_all_threads
         for writes in call.history.roll_back(position):
-            is_foreign = writes.blocks is not None and self._block not in writes.blocks and not has_moved
+            is_foreign = writes.blocks is not None and self._block not in writes.blocks and not owns_all
             is_after_loop = drop is not None and position < drop.position <= writes.position
             if is_accidental or is_after_loop:
                 loss, is_wanted = _LOST_BY_GENERATOR, is_unwanted or is_foreign or is_after_loop

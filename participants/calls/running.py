@@ -7,6 +7,7 @@ and tasks find the call through its branch.
 
 import asyncio
 import logging
+import threading
 import time
 import weakref
 from collections.abc import Coroutine, Hashable, Iterator
@@ -97,6 +98,7 @@ class RunningCall:
         "restarts",
         "task",
         "tasks",
+        "thread",
         "tree",
         "unawaited",
         "unawaited_site",
@@ -119,6 +121,8 @@ class RunningCall:
         """The function handles one of several events that share the branch."""
         self.in_thread = False
         """The function runs in a thread, with a synchronous branch."""
+        self.thread: int | None = None
+        """The ID of that thread, once the function has begun."""
         self.is_async = False
         """The function is an `async def`."""
         self.on_sqlite = False
@@ -212,6 +216,20 @@ def call_of(branch: object) -> RunningCall | None:
     """The call that `branch` was given to, even in a thread or task that lacks the call's context."""
     call = current_call.get()
     return call if call is not None and call.branch is branch else calls_by_branch.get(id(branch))
+
+
+def is_function_thread(call: RunningCall) -> bool:
+    """Whether the caller is the thread of a plain function, or the event loop that it runs, as Django's functions do.
+
+    The context alone cannot tell, because workers may have a copy of it, as with `asyncio.to_thread`.
+    """
+    if threading.get_ident() == call.thread:
+        return True
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return current_call.get() is call
 
 
 @contextmanager

@@ -44,7 +44,6 @@ class ThreadedCall:
         self._call, self._placement = call, placement
         self.bridge = Bridge(call)
         self.job: Future[Any] | None = None
-        self._thread: int | None = None
 
     @property
     def never_began(self) -> bool:
@@ -66,7 +65,7 @@ class ThreadedCall:
         except asyncio.CancelledError:
             threads.abandon(job)
             if job.running():
-                report_stuck(f"{self._call.name} in {branch_name(self._call.branch)}", self._thread)
+                report_stuck(f"{self._call.name} in {branch_name(self._call.branch)}", self._call.thread)
             raise
         if (value := job.result()) is NEEDS_THE_LOOP:
             self._placement.on_loop, self._call.in_thread, self._call.restarts = True, False, False
@@ -74,7 +73,7 @@ class ThreadedCall:
         return value
 
     def _in_thread(self, function: Callable[[], Any]) -> Any:
-        self._thread = threading.get_ident()
+        self._call.thread = threading.get_ident()
         try:
             return function()
         except RuntimeError as error:

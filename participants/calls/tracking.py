@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from .call_site import CallSite
 from .outcomes import Refuse
-from .overlaps import Attempt, entry_from, note_rejection
+from .overlaps import Attempt, entry_from
 from .running import RunningCall, call_of, current_call, used_too_late
 from .write_recognition import may_write
 from .write_recording import run_noted
@@ -172,18 +172,10 @@ class TrackedSyncBlock[T]:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        self._note_rejection(error)
         try:
             return self._manager.__exit__(kind, error, traceback)
-        except Exception as failure:
-            self._note_rejection(failure)
-            raise
         finally:
             self._call.blocks.pop(self, None)
-
-    def _note_rejection(self, error: BaseException | None) -> None:
-        if self._call.on_sqlite:  # on PostgreSQL, the connection reports its own rejections
-            note_rejection(self._call, error)
 
 
 class _TrackedBlock:

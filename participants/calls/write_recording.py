@@ -63,6 +63,8 @@ def running_blocks(call: RunningCall) -> Blocks | None:
     """The blocks that the running code works for, or None if it may work for any."""
     if call.history.has_own_loop and call is current_call.get():
         return entered_blocks.get()  # `sync_to_async` gives each job the context of its task
+    if call.on_sqlite and not call.history.has_own_loop:
+        return entered_blocks.get()  # each thread runs its own statements
     task = task_of(call)
     if task is None:  # a thread or a shared worker may be acting for any block
         return None

@@ -38,14 +38,14 @@ class SqliteDriver(Driver):
     def __init__(self, wrapper: Any, branch: SqliteBranch) -> None:
         super().__init__(wrapper, branch.savepoints.pending)
         self._branch, self._connection = branch, dbapi.Connection(branch)
-        branch.is_shared = True
         self._savepoints: dict[str, str] = {}
         """The branch's name for each of Django's savepoints."""
         self._failure: BaseException | None = None
 
     def set_up(self) -> None:
         """Defines the SQL functions. The option `init_command` is ignored: the participant chooses its own pragmas."""
-        _define_functions(self._branch.live_connection())
+        with self._branch.mutex:
+            _define_functions(self._branch.live_connection())
         enable_select_for_update(self.wrapper)
         self.wrapper.ops.last_executed_query = BaseDatabaseOperations(self.wrapper).last_executed_query
 

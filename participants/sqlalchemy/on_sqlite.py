@@ -1,23 +1,24 @@
 """Implements `branch.session()` on SQLite, with SQLAlchemy's dialect for the `sqlite3` module."""
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import cache
-from typing import Any
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import Engine, ExceptionContext, create_engine, event
+from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from outlast.coordinator.client.coroutines import run_now
 
-from ..calls.overlaps import note_rejection
-from ..calls.running import call_of
 from .session_block import NESTED, SessionBlock
 from .sqlite_locks import LockingCompiler
 from .sync_sessions import session_in
+
+if TYPE_CHECKING:
+    from ..sqlite.branch import SqliteBranch
 
 _log = logging.getLogger(__name__)
 
@@ -26,16 +27,22 @@ _lent: ContextVar[_Connection] = ContextVar("outlast_lent")
 
 
 @contextmanager
-def session_on_sqlite(branch: object, connection: Any, savepoints: Any, factory: Any) -> Iterator[Session]:
-    """A session on the DB-API connection of a `SqliteBranch`, which has these savepoints."""
-    block = SessionBlock(branch, _Savepoints(savepoints))
-    block.wait = run_now
-    token = _lent.set(_Connection(branch, connection, block))
+def session_on_sqlite(branch: "SqliteBranch", connection: Any, factory: Any) -> Iterator[Session]:
+    """A session on the DB-API connection of `branch`."""
+    block = SessionBlock(branch, _Savepoints(branch.savepoints))
+    block.wait = partial(_run_alone, branch)
+    token = _lent.set(_Connection(connection, block))
     try:
         with _engine().connect() as bind, session_in(block, bind, factory, lambda _error: None) as session:
             yield session
     finally:
         _lent.reset(token)
+
+
+def _run_alone[T](branch: "SqliteBranch", step: Coroutine[Any, Any, T]) -> T:
+    """Runs a step of a block while other threads wait, so that the write history has the same order as the database."""
+    with branch.mutex:
+        return run_now(step)
 
 
 @cache
@@ -49,14 +56,7 @@ def _engine() -> Engine:
         do_execute=_execute,
         statement_compiler=LockingCompiler,
     )
-    event.listen(engine, "handle_error", _note_error)
     return engine
-
-
-def _note_error(context: ExceptionContext) -> None:
-    """Sees an overlap with another thread even if the function catches the error inside the block."""
-    if (connection := _lent.get(None)) is not None:
-        note_rejection(call_of(connection.branch), context.original_exception)
 
 
 def _check_isolation(_connection: object, wanted: str) -> None:
@@ -80,14 +80,15 @@ def _execute(cursor: Any, sql: str, parameters: Any, context: Any = None) -> Non
     if (nested := NESTED.fullmatch(sql)) is None:
         cursor.execute(sql, parameters)
     else:
-        run_now(context.root_connection.connection.block.run_nested(nested[1], nested[2]))
+        block = context.root_connection.connection.block
+        block.wait(block.run_nested(nested[1], nested[2]))
 
 
 class _Connection:
     """Turns the commits and rollbacks of one session into savepoint operations."""
 
-    def __init__(self, branch: object, connection: Any, block: SessionBlock) -> None:
-        self.branch, self._connection, self.block = branch, connection, block
+    def __init__(self, connection: Any, block: SessionBlock) -> None:
+        self._connection, self.block = connection, block
         self.cursor, self.close = connection.cursor, connection.close
 
     def create_function(self, name: str, count: int, function: Callable[..., Any], **options: Any) -> None:
@@ -95,10 +96,10 @@ class _Connection:
             self._connection.create_function(name, count, function, **options)
 
     def commit(self) -> None:
-        run_now(self.block.commit())
+        self.block.wait(self.block.commit())
 
     def rollback(self) -> None:
-        run_now(self.block.rollback())
+        self.block.wait(self.block.rollback())
 
 
 class _Savepoints:

@@ -4,6 +4,7 @@ import logging
 import re
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import lru_cache
@@ -13,9 +14,8 @@ import apsw
 
 from outlast.coordinator.protocol.causes import LOCKED
 
-from ..calls.overlaps import Attempt
 from ..calls.rollbacks import RollbackGuard
-from ..calls.running import call_of, used_too_late
+from ..calls.running import used_too_late
 from ..calls.sql_text import require_sql_text
 from ..calls.tracking import tracked
 from ..calls.write_recording import note_statement
@@ -50,6 +50,8 @@ OPERATION_FLAGS: Final = apsw.SQLITE_PREPARE_PERSISTENT
 """Compiled statements are cached by text and flags. Only statements of operations use this flag, so an operation never
 gets a statement that was compiled, and authorized, for the manager itself."""
 
+_PROBE_EVERY_S: Final = 0.001
+
 _Statement = tuple[str, Sequence[Value] | Mapping[str, Value]]
 
 
@@ -82,11 +84,13 @@ class SqliteBranch:
         "_cursors",
         "_db",
         "_finished",
+        "_is_shared",
         "_locks",
         "_over",
         "_savepoints",
         "_several",
         "_tables",
+        "_thread",
         "_wanted",
         "_watchdog",
         "blocked",
@@ -94,7 +98,6 @@ class SqliteBranch:
         "executed",
         "gid",
         "has_set_sequence",
-        "is_shared",
         "missed_locks",
         "mutex",
         "published",
@@ -112,15 +115,17 @@ class SqliteBranch:
     ) -> None:
         self.gid, self.branch = key
         self._db, self._tables, self._locks, self._wanted = db, tables, locks, wanted
-        self._cursors: list[apsw.Cursor] = []
+        self._cursors: list[_Cursor] = []
         self._several: list[apsw.Cursor] = []
         """The cursors that may have been given several statements."""
         self._finished = 0
         """How many of the cursors `_finish_writes` has examined."""
         self._over = False
         self.mutex = threading.RLock()
-        self.is_shared = False
-        """Whether statements must hold `mutex`. An async Django function and its ORM queries run in two threads."""
+        """Makes threads take turns, because APSW rejects a call while another thread is using the connection."""
+        self._thread = threading.get_ident()
+        self._is_shared = False
+        """Whether another thread has used the branch, so that reading a row also needs `mutex`."""
         self.missed_locks: set[str] = set()
         """The tables in which the latest call of `lock_shared` or `lock_for_update` met a conflict."""
         self.published = 0
@@ -147,24 +152,15 @@ class SqliteBranch:
         If `sql` has several statements, those after a statement that returns rows run only once all of those rows have
         been read. An operation that leaves any statement unexecuted is refused.
         """
-        if not self.is_shared:
-            return self.execute_traced(sql, parameters, None)
-        with self.mutex:
-            cursor = self.execute_traced(sql, parameters, None)
-        cursor.watch_rows()
-        return cursor
+        return self.execute_traced(sql, parameters, None)
 
     def execute_traced(
         self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: "apsw.ExecTracer | None"
     ) -> Any:
         """Like `execute`, for adapters. `trace` is called before each statement runs."""
         require_sql_text(sql)
-        with self.attempt(sql, parameters):
+        with self.mutex:
             return self._execute_on_new_cursor(sql, parameters, trace)
-
-    def attempt(self, sql: str, parameters: object) -> Attempt:
-        """For cursors: a context manager around a statement, which notices if another thread was using the branch."""
-        return Attempt(call_of(self), lambda: (sql, repr(parameters)))
 
     def _execute_on_new_cursor(
         self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: "apsw.ExecTracer | None"
@@ -175,6 +171,8 @@ class SqliteBranch:
         self._cursors.append(cursor)
         if ";" in sql.rstrip("; \n"):
             self._several.append(cursor)
+            cursor.watch_rows()
+        elif self._is_shared:
             cursor.watch_rows()
         parameters = adapt_numpy_values(self, parameters)
         if self._savepoints is not None:
@@ -187,6 +185,12 @@ class SqliteBranch:
             raise
         self.note_success(sql)
         return cursor
+
+    def prepare_for(self, sql: str) -> None:
+        """For cursors: raises unless a statement may run now, and records `sql` for the checks of rollbacks."""
+        self.live_connection()
+        if self._savepoints is not None:
+            note_statement(self, sql)
 
     def note_failure(self, error: apsw.ConstraintError) -> None:
         """For cursors: remembers that `statement` met a locked row, in case the operation catches the error."""
@@ -220,8 +224,9 @@ class SqliteBranch:
         data: the arguments for the handlers that subscribe to `topic`.
         after_s: the minimum delay before delivery, in seconds or as a `timedelta`. A negative delay counts as zero.
         """
-        self.execute(PUBLISH, published(topic, key, data, after_s))
-        self.published += 1
+        with self.mutex:
+            self.execute(PUBLISH, published(topic, key, data, after_s))
+            self.published += 1
 
     def transaction(self) -> AbstractContextManager[None]:
         """Sets a savepoint. If the block raises, its statements and events are rolled back; the branch continues."""
@@ -229,15 +234,14 @@ class SqliteBranch:
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        with self.mutex:
-            name = self.savepoints.create()
         guard = RollbackGuard(self, "branch.transaction")
-        position = guard.note_savepoint()
+        with self.mutex:
+            name, position = self.savepoints.create(), guard.note_savepoint()
         try:
             yield
         except BaseException:
-            guard.note_rollback(position)
             with self.mutex:
+                guard.note_rollback(position)
                 self.savepoints.roll_back(name)
             raise
         finally:
@@ -258,14 +262,15 @@ class SqliteBranch:
         from ..sqlalchemy.on_sqlite import session_on_sqlite
         from .dbapi import Connection
 
-        return tracked(self, "branch.session", session_on_sqlite(self, Connection(self), self.savepoints, factory))
+        return tracked(self, "branch.session", session_on_sqlite(self, Connection(self), factory))
 
     @property
     def savepoints(self) -> Savepoints:
         """For adapters whose savepoints are not blocks."""
-        if self._savepoints is None:
-            self._savepoints = Savepoints(self._finish_writes)
-        return self._savepoints
+        with self.mutex:
+            if self._savepoints is None:
+                self._savepoints = Savepoints(self._finish_writes)
+            return self._savepoints
 
     def _finish_writes(self) -> apsw.Connection:
         """Returns the connection, ready for a savepoint, which SQLite rejects while a RETURNING has unread rows.
@@ -281,14 +286,31 @@ class SqliteBranch:
         return db
 
     def live_connection(self) -> apsw.Connection:
-        """The connection, for adapters. Raises if the operation is over, or if its transaction has been rolled back."""
+        """The connection, for adapters, which must hold `mutex` while they use it.
+
+        Raises if the operation is over, or if its transaction has been rolled back.
+        """
+        self._require_running()
+        if not self._is_shared and threading.get_ident() != self._thread:
+            self._share()
+        if not self._db.in_transaction:  # a further statement would run in a transaction of its own
+            raise self._lost()
+        return self._db
+
+    def _require_running(self) -> None:
         if self._over:
             raise used_too_late(self)
         if self._watchdog is not None and self._watchdog.has_fired:
             raise RuntimeError("the operation is over: it has exceeded work_within_s, and was refused as too_slow")
-        if not self._db.in_transaction:  # a further statement would be committed at once
-            raise self._lost()
-        return self._db
+
+    def _share(self) -> None:
+        """Makes all cursors take `mutex` from now on, and waits for a read that began without it."""
+        self._is_shared = True
+        for cursor in self._cursors:
+            cursor.watch_rows()
+        while _is_busy(self._db):
+            time.sleep(_PROBE_EVERY_S)
+            self._require_running()
 
     @staticmethod
     def _lost() -> BaseException:
@@ -379,9 +401,13 @@ class SqliteBranch:
                     " it returns; read all rows, or call branch.execute for each statement"
                 ) from None
 
+    def forbid_sql(self) -> None:
+        """Rejects further statements, and waits for one that a thread of the operation is still running."""
+        with self.mutex:
+            self._over = True
+
     def end(self) -> None:
-        """Closes all cursors and forbids further SQL. An open cursor would prevent checkpoints."""
-        self._over = True
+        """Closes all cursors, after `forbid_sql`. An open cursor would prevent checkpoints."""
         for cursor in self._cursors:
             cursor.close(True)
         # The cursors refer to this branch, and a reference cycle would keep both until the next garbage collection.
@@ -406,24 +432,26 @@ class _Cursor(apsw.Cursor):
         self.__class__ = _RowWatchingCursor
 
     def execute(self, statements: str, bindings: Any = None, **options: Any) -> apsw.Cursor:
-        self.branch.statement = statements, bindings
         if ";" in statements.rstrip("; \n"):
             self.watch_rows()
-        return self._run(super().execute, statements, bindings, options)
+        with self.branch.mutex:
+            self.branch.statement = statements, bindings
+            return self._run(super().execute, statements, bindings, options)
 
     def executemany(self, statements: str, sequenceofbindings: Any, **options: Any) -> apsw.Cursor:
-        self.branch.statement = statements, ()
         self.watch_rows()
-        return self._run(super().executemany, statements, sequenceofbindings, options)
+        with self.branch.mutex:
+            self.branch.statement = statements, ()
+            return self._run(super().executemany, statements, sequenceofbindings, options)
 
     def _run(self, run: Callable[..., object], sql: str, bindings: Any, options: Mapping[str, Any]) -> apsw.Cursor:
-        with self.branch.mutex, self.branch.attempt(sql, bindings):
-            try:
-                run(sql, bindings, **options)
-            except apsw.ConstraintError as error:
-                self.branch.note_failure(error)
-                raise
-            self.branch.note_success(sql)
+        self.branch.prepare_for(sql)
+        try:
+            run(sql, bindings, **options)
+        except apsw.ConstraintError as error:
+            self.branch.note_failure(error)
+            raise
+        self.branch.note_success(sql)
         return self
 
 
@@ -441,6 +469,24 @@ class _RowWatchingCursor(_Cursor):
     def fetchone(self) -> Any:
         return next(self, None)
 
+    def fetchall(self) -> list[Any]:
+        return list(self)
+
+    def get_description(self) -> Any:
+        with self.branch.mutex:
+            return super().get_description()
+
+    getdescription = get_description
+
+    @property
+    def description(self) -> Any:  # type: ignore[override]  # APSW's stubs wrongly declare it writable
+        with self.branch.mutex:
+            return super().description
+
+    def close(self, force: bool = False) -> None:
+        with self.branch.mutex:
+            super().close(force)
+
     @property
     def get(self) -> Any:
         try:
@@ -449,6 +495,15 @@ class _RowWatchingCursor(_Cursor):
         except apsw.ConstraintError as error:
             self.branch.note_failure(error)
             raise
+
+
+def _is_busy(db: apsw.Connection) -> bool:
+    """Whether another thread is inside a call of SQLite."""
+    try:
+        db.changes()
+    except apsw.ThreadingViolationError:
+        return True
+    return False
 
 
 def _only_in_sqlite3(attribute: str, function: str) -> AttributeError:

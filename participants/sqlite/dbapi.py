@@ -54,11 +54,11 @@ class Connection:
         self, name: str, count: int, function: Callable[..., Any], *, deterministic: bool = False
     ) -> None:
         """Defines an SQL function for this and all later branches. The first definition of a name stays."""
-        db = self.branch.live_connection()
-        if (name.lower(), count) not in (defined := _functions.setdefault(db, set())):
-            with _translated_errors():
+        with self.branch.mutex, _translated_errors():
+            db = self.branch.live_connection()
+            if (name.lower(), count) not in (defined := _functions.setdefault(db, set())):
                 db.create_scalar_function(name, function, count, deterministic=deterministic)
-            defined.add((name.lower(), count))
+                defined.add((name.lower(), count))
 
     def close(self) -> None:
         """Does nothing: the connection belongs to the participant."""
@@ -81,7 +81,7 @@ class Cursor:
         branch = self.connection.branch
         self.description, self.declared_types, self.rowcount, self._writes = None, (), -1, False
         self._rows.clear()
-        with _translated_errors():
+        with branch.mutex, _translated_errors():  # the next statement of any thread replaces the count and the row ID
             self._rows.extend(branch.execute_traced(sql, _adapted(parameters), self._describe))
             db = branch.live_connection()
             self.rowcount, self.lastrowid = db.changes() if self._writes else -1, db.last_insert_rowid()

@@ -142,6 +142,8 @@ class Worker:
         self._denied: str | None = None
         db.authorizer = self._authorize
         db.set_progress_handler(self._is_too_slow, _PROGRESS_STEPS)
+        # After an error has rolled back the transaction, SQLite would commit each further statement of an operation.
+        db.set_commit_hook(lambda: self._working, id=self)
 
     def work(self, message: Prepare) -> tuple[Vote, Effects | None]:
         """Runs a branch's operation, rolls it back, and returns the vote and, for a prepared branch, the effects.
@@ -257,6 +259,7 @@ class Worker:
             try:
                 value = function()
             finally:
+                branch.forbid_sql()
                 self.watchdog.end()
             branch.require_all_run()
             # A guard's error looks like a duplicate key. Ignoring it would rely on a row that may never be committed.

@@ -1,13 +1,11 @@
 """Work that a busy connection has rejected is never silently missing, and tasks that take turns are not refused."""
 
 import asyncio
-import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from contextvars import Context
 from uuid import uuid4
 
-import apsw
 import asyncpg
 import pytest
 from sqlalchemy import text
@@ -228,69 +226,6 @@ async def test_a_task_that_outlives_a_refusal_cannot_write(bench, use):
     assert await bench.balance("ann") == 100
 
 
-@on("sqlite")
-@pytest.mark.parametrize("use", ["session", "transaction", "open session", "open transaction"])
-async def test_a_block_that_meets_the_statement_of_another_thread_is_refused(bench, use):
-    running, rejected = threading.Event(), threading.Event()
-
-    def hold():
-        running.set()
-        return rejected.wait(WITHIN_S)
-
-    def function(branch):
-        branch.execute(PAY)
-        branch.live_connection().create_scalar_function("hold", hold)
-        with ThreadPoolExecutor(1) as pool, suppress(apsw.ThreadingViolationError):
-
-            def make_busy():
-                pool.submit(branch.execute, "SELECT hold()")
-                assert running.wait(WITHIN_S)
-
-            if not use.startswith("open"):
-                make_busy()
-            try:
-                with getattr(branch, use.split()[-1])() as session:
-                    make_busy()
-                    try:
-                        session.execute(text(PAY)) if session else branch.execute(PAY)
-                    except Exception:
-                        rejected.set()
-                        pool.shutdown()
-                        if session is None:
-                            raise
-            finally:
-                rejected.set()
-
-    assert await outcome(bench, function) == REFUSED
-
-
-@on("sqlite")
-@pytest.mark.parametrize("way", ["execute", "one", "cursor"])
-@pytest.mark.parametrize("is_retried", [False, True])
-async def test_a_statement_that_meets_the_statement_of_another_thread_is_reported(bench, caplog, way, is_retried):
-    running, rejected = threading.Event(), threading.Event()
-
-    def hold():
-        running.set()
-        return rejected.wait(WITHIN_S)
-
-    def function(branch):
-        cursor = branch.execute(PAY)
-        run = cursor.execute if way == "cursor" else getattr(branch, way)
-        branch.live_connection().create_scalar_function("hold", hold)
-        with ThreadPoolExecutor(1) as pool:
-            pool.submit(branch.execute, "SELECT hold()")
-            assert running.wait(WITHIN_S)
-            with suppress(apsw.ThreadingViolationError):
-                run(PAY)
-            rejected.set()
-        if is_retried:
-            run(PAY)
-
-    assert await outcome(bench, function) == ((None, 2) if is_retried else REFUSED)
-    assert any("while another statement was running" in alarm for alarm in alarms(caplog)) is is_retried
-
-
 # --------------------------------------------------------------------------------------------------- correct programs
 
 
@@ -321,12 +256,10 @@ async def test_one_session_queues_the_statements_of_several_tasks(bench, caplog)
     assert not alarms(caplog)
 
 
-@pytest.mark.parametrize(
-    ("bench", "lock"), [("postgres", nullcontext()), ("sqlite", threading.Lock())], indirect=["bench"]
-)
-async def test_threads_may_use_sessions(bench, caplog, lock):
+@on("postgres", "sqlite")
+async def test_threads_may_use_sessions(bench, caplog):
     def pay(branch):
-        with lock, branch.session() as session:
+        with branch.session() as session:
             session.execute(text(PAY))
 
     def function(branch):

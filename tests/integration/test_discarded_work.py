@@ -4,7 +4,7 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, closing, suppress
-from contextvars import Context
+from contextvars import Context, copy_context
 
 import asyncpg
 import pytest
@@ -323,9 +323,18 @@ async def test_a_session_may_be_committed_in_a_subtask_and_then_rolled_back(benc
     assert await outcome(bench, function) == (None, 1)
 
 
-@on("postgres")
+class PoolWithContext(ThreadPoolExecutor):
+    """Gives each job a copy of the caller's context, as `asyncio.to_thread` does."""
+
+    def submit(self, function, /, *arguments):
+        return super().submit(copy_context().run, function, *arguments)
+
+
+@on("postgres", "sqlite")
 @pytest.mark.parametrize("block", ["transaction", "session"])
-async def test_a_rollback_that_undoes_the_work_of_another_thread_is_refused(bench, block):
+@pytest.mark.parametrize("payer", ["function", "job", "job with a block"])
+@pytest.mark.parametrize("pool_class", [ThreadPoolExecutor, PoolWithContext])
+async def test_a_rollback_that_undoes_the_work_of_another_thread_is_refused(bench, block, payer, pool_class):
     entered, paid = threading.Event(), threading.Event()
 
     def optional(branch):
@@ -334,20 +343,30 @@ async def test_a_rollback_that_undoes_the_work_of_another_thread_is_refused(benc
             assert paid.wait(WITHIN_S)
             raise LookupError
 
+    def pay_in_a_block(branch):
+        with getattr(branch, block)():
+            branch.execute(PAY)
+
     def function(branch):
-        with ThreadPoolExecutor() as pool:
+        with pool_class() as pool:
             job = pool.submit(optional, branch)
             assert entered.wait(WITHIN_S)
-            branch.execute(PAY)
+            if payer == "function":
+                branch.execute(PAY)
+            elif payer == "job":
+                pool.submit(branch.execute, PAY).result()
+            else:
+                pool.submit(pay_in_a_block, branch).result()
             paid.set()
             job.result()
 
     assert await outcome(bench, function) == ("work_discarded", 0)
 
 
-@on("postgres")
+@on("postgres", "sqlite")
 @pytest.mark.parametrize("block", ["transaction", "session"])
-async def test_a_thread_may_roll_back_its_own_work_and_that_of_its_jobs(bench, block):
+@pytest.mark.parametrize("pool_class", [ThreadPoolExecutor, PoolWithContext])
+async def test_a_thread_may_roll_back_its_own_work_and_that_of_its_jobs(bench, block, pool_class):
     def optional(branch, run):
         with suppress(LookupError), getattr(branch, block)():
             run(branch.execute, PAY)
@@ -355,7 +374,7 @@ async def test_a_thread_may_roll_back_its_own_work_and_that_of_its_jobs(bench, b
 
     def function(branch):
         branch.execute(PAY)
-        with ThreadPoolExecutor() as pool:
+        with pool_class() as pool:
             pool.submit(optional, branch, lambda method, sql: method(sql)).result()
             optional(branch, lambda method, sql: pool.submit(method, sql).result())
 

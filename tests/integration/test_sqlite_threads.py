@@ -1,0 +1,153 @@
+"""The threads of a function take turns on its SQLite branch, although APSW would reject an overlap."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import apsw
+import pytest
+from sqlalchemy import text
+
+from tests.support.any_bench import alarms
+from tests.support.roles import PAY, run_as
+from tests.support.sqlite_bench import bench
+
+__all__ = ["bench"]
+
+WITHIN_S = 10
+LONGER_THAN_APSW_WAITS_S = 0.5
+HOLD = "SELECT 1 UNION ALL SELECT hold()"
+
+
+async def outcome(bench, function, role="operation"):
+    """The refusal's code, or None, and how many payments were committed."""
+    reason = await run_as(bench, role, function)
+    return reason and reason.partition(":")[0], 100 - await bench.balance("ann")
+
+
+def define_hold(branch, running):
+    """Defines an SQL function that keeps the connection busy until APSW would have rejected another thread."""
+
+    def hold():
+        running.set()
+        threading.Event().wait(LONGER_THAN_APSW_WAITS_S)
+
+    branch.live_connection().create_scalar_function("hold", hold)
+
+
+def pay_in_a_session(branch):
+    with branch.session() as session:
+        session.execute(text(PAY))
+
+
+def pay_in_a_savepoint(branch):
+    with branch.transaction():
+        branch.execute(PAY)
+
+
+WAYS_TO_PAY = {
+    "execute": lambda branch: branch.execute(PAY),
+    "one": lambda branch: branch.one(PAY),
+    "session": pay_in_a_session,
+    "savepoint": pay_in_a_savepoint,
+}
+
+
+@pytest.mark.parametrize("way", WAYS_TO_PAY)
+async def test_a_thread_waits_while_the_function_reads_rows(bench, caplog, way):
+    running = threading.Event()
+
+    def pay(branch):
+        assert running.wait(WITHIN_S)
+        WAYS_TO_PAY[way](branch)
+
+    def function(branch):
+        define_hold(branch, running)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(pay, branch)  # an error in the job would go unnoticed
+            list(branch.execute(HOLD))
+
+    assert await outcome(bench, function) == (None, 1)
+    assert not alarms(caplog)
+
+
+USES_OF_A_CURSOR = {
+    "next": next,
+    "fetchone": lambda cursor: cursor.fetchone(),
+    "fetchall": lambda cursor: cursor.fetchall(),
+    "get": lambda cursor: cursor.get,
+    "description": lambda cursor: cursor.description,
+    "get_description": lambda cursor: cursor.get_description(),
+    "close": lambda cursor: cursor.close(),
+    "execute": lambda cursor: cursor.execute("SELECT 2").get,
+}
+
+
+@pytest.mark.parametrize("use", USES_OF_A_CURSOR)
+async def test_an_earlier_cursor_waits_for_the_statement_of_a_thread(bench, use):
+    running, results = threading.Event(), []
+
+    def function(branch):
+        define_hold(branch, running)
+        results.append(USES_OF_A_CURSOR[use](branch.execute("SELECT 1")))
+        cursor = branch.execute("SELECT 1")
+        with ThreadPoolExecutor(1) as pool:
+            job = pool.submit(lambda: branch.execute(HOLD).fetchall())
+            assert running.wait(WITHIN_S)
+            results.append(USES_OF_A_CURSOR[use](cursor))
+            job.result()
+
+    assert await outcome(bench, function) == (None, 0)
+    alone, beside_a_thread = results
+    assert beside_a_thread == alone
+
+
+async def test_the_function_ends_only_after_the_running_statement_of_a_thread(bench):
+    running, jobs = threading.Event(), []
+
+    def function(branch):
+        define_hold(branch, running)
+        jobs.append(pool.submit(branch.execute, f"{PAY} AND hold() IS NULL"))
+        assert running.wait(WITHIN_S)
+
+    with ThreadPoolExecutor(1) as pool:
+        assert await outcome(bench, function) == (None, 1)
+        assert jobs[0].exception() is None
+
+
+LATE_WRITES = {
+    "execute": ("SELECT 1", lambda cursor: cursor.execute(PAY)),
+    "executemany": ("SELECT 1", lambda cursor: cursor.executemany(PAY, [()])),
+    "rest of a script": (f"SELECT 1; {PAY}", list),
+    "connection": ("SELECT 1", lambda cursor: cursor.connection.execute(PAY)),
+}
+
+
+@pytest.mark.parametrize("way", LATE_WRITES)
+async def test_a_cursor_cannot_write_after_the_transaction_is_lost(bench, way):
+    sql, write = LATE_WRITES[way]
+
+    def function(branch):
+        cursor = branch.execute(sql)
+        with suppress(apsw.ConstraintError):
+            branch.execute("INSERT OR ROLLBACK INTO account (name, balance) VALUES ('ann', 1)")
+        write(cursor)
+
+    reason, payments = await outcome(bench, function)
+    assert (reason is not None, payments) == (True, 0)
+
+
+async def test_each_thread_gets_the_row_count_of_its_own_statement(bench):
+    counts = {}
+
+    def add(branch, name):
+        with branch.session() as session:
+            update = text("UPDATE account SET balance = balance + 1 WHERE name = :name")
+            return {session.execute(update, {"name": name}).rowcount for _ in range(100)}
+
+    def function(branch):
+        with ThreadPoolExecutor(2) as pool:
+            counts.update(zip(["ann", "nobody"], pool.map(add, [branch] * 2, ["ann", "nobody"]), strict=True))
+
+    assert await outcome(bench, function) == (None, -100)
+    assert counts == {"ann": {1}, "nobody": {0}}
