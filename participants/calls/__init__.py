@@ -33,6 +33,7 @@
     unraised_refusals    notices a `Refuse` that is created without `raise`
     write_history        records which blocks each write was made in
     write_recording      adds statements and events to that record
+    pool_jobs            records when each job of a thread pool was submitted
     generator_exit       tells whether a generator is being closed
     returned_futures     recognizes a future that a function returns instead of waiting for it
     returned_values      finds exceptions and unawaited coroutines inside a return value

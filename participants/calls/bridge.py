@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from .generator_exit import Cleanup, cleanup_in_thread, running_cleanup
+from .pool_jobs import served_job, submitted_at
 from .running import RunningCall, current_call, is_function_thread, used_too_late
 from .write_history import Blocks, entered_blocks
 
@@ -54,7 +55,8 @@ class Bridge:
                 self.is_used |= sends_sql
                 if current_call.get() is self.call:
                     self._outer_blocks = entered_blocks.get()
-                request = partial(self._on_behalf_of, thread, self._outer_blocks, running_cleanup(), work)
+                job = submitted_at(self.call)
+                request = partial(self._on_behalf_of, thread, job, self._outer_blocks, running_cleanup(), work)
                 self._requests.append((reply, request))
                 self._wake()
         if reply.cancelled() or isinstance(reply.exception(), _Closed):
@@ -88,16 +90,18 @@ class Bridge:
             self._requests.clear()
 
     async def _on_behalf_of[T](
-        self, thread: int | None, outer: Blocks, cleanup: Cleanup, work: Callable[[], Awaitable[T]]
+        self, thread: int | None, job: int | None, outer: Blocks, cleanup: Cleanup, work: Callable[[], Awaitable[T]]
     ) -> T:
         """Awaits `work()` in the state of the thread that has sent it, because one task serves all threads."""
         # Other threads are assumed to work for the blocks that the function's own thread has entered.
         entered_blocks.set(tuple(dict.fromkeys(outer + self._blocks.get(None, ()) + self._blocks.get(thread, ()))))
         cleanup_in_thread.set(cleanup)
+        served_job.set(job)
         try:
             return await work()
         finally:
             cleanup_in_thread.set(Cleanup.NONE)
+            served_job.set(None)
             inherited = set(outer)
             self._blocks[thread] = tuple(each for each in entered_blocks.get() if each not in inherited)
 

@@ -55,6 +55,7 @@ from .outcomes import Refuse, ungrouped
 from .outside_writes import watch_libraries
 from .overlaps import fail_for_overlap, is_caused_by_overlap, report_overlaps
 from .placement import Placement
+from .pool_jobs import watch_pool_jobs
 from .references import close_cancelled, follow_task, holds, tasks_of, watch_dropped_coroutines
 from .returned_futures import RETURNED_FUTURE, is_unconfirmed_future
 from .returned_values import check_ignored_result
@@ -100,6 +101,7 @@ class Call(NamedTuple):
         call = self._begin(branch)
         call.in_thread = call.on_sqlite = True
         call.thread = threading.get_ident()
+        watch_pool_jobs()
         token = current_call.set(call)
         calls_by_branch[id(call.branch)] = call
         try:
@@ -212,6 +214,7 @@ class Call(NamedTuple):
     async def _in_thread(self, call: RunningCall, placement: Placement, deadline_s: float) -> Any:
         branch: Any = call.branch
         published = len(branch.events)
+        watch_pool_jobs()
         threaded = ThreadedCall(call, placement)
         sync_branch = branch.synchronous(threaded.bridge)
         call.lent.append(sync_branch)

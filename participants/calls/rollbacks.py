@@ -16,6 +16,7 @@ from typing import Final
 from .dropped_generators import Drop, current_drop
 from .generator_exit import Cleanup, is_left_on_purpose, running_cleanup
 from .left_tasks import is_queue_worker
+from .pool_jobs import submitted_at
 from .running import RunningCall, call_of, is_function_thread
 from .task_tree import AnyTask
 from .write_history import Block, Writes
@@ -32,7 +33,7 @@ _KEPT_UNFINISHED: Final = (
 )
 _LOST_BY_OVERLAP: Final = (
     "rolled back a {name}() block, which also undid the writes or locks of another task or thread: do not use the"
-    " branch elsewhere while the block is open. If that task works for the block, create the task inside the block"
+    " branch elsewhere while the block is open. If that task or thread works for the block, start it inside the block"
 )
 _LOST_COMMIT: Final = (
     "rolled back a session after a nested branch.session() had committed, which also undid that commit: commit the"
@@ -73,6 +74,8 @@ class RollbackGuard:
         self._opener: AnyTask | None = None
         self._has_all_threads = False
         """On SQLite, other threads are assumed to work for a block that the function's own thread has opened."""
+        self._is_in_job = False
+        """Whether the job of a thread pool has opened the block."""
         self._first_position = 0
         self._added_position = 0
         """The position at which an object was last added to the block's session."""
@@ -165,6 +168,7 @@ class RollbackGuard:
             return 0
         self._opener = self._opener or task_of(call)
         self._has_all_threads |= call.on_sqlite and not call.history.has_own_loop and is_function_thread(call)
+        self._is_in_job |= submitted_at(call) is not None
         if call.tree.has_tasks:
             self._adopt_workers(call)
         position = call.history.add_savepoint()
@@ -198,11 +202,8 @@ class RollbackGuard:
         is_accidental = self._is_accidental(position)
         # No program can rely on a rollback that races with the caller's next statement.
         is_unwanted = is_accidental and (is_left_on_purpose() or (drop is not None and drop.is_awaited))
-        # A block can move on to other tasks, for example in a generator that is driven by `wait_for(anext(...))`.
-        has_moved = self._opener is not None and self._opener.done()
-        owns_all = has_moved or self._has_all_threads
         for writes in call.history.roll_back(position):
-            is_foreign = writes.blocks is not None and self._block not in writes.blocks and not owns_all
+            is_foreign = self._is_foreign(writes)
             is_after_loop = drop is not None and position < drop.position <= writes.position
             if is_accidental or is_after_loop:
                 loss, is_wanted = _LOST_BY_GENERATOR, is_unwanted or is_foreign or is_after_loop
@@ -212,7 +213,18 @@ class RollbackGuard:
                 continue
             # Lost writes stay in the history, because an enclosing block may still roll them back on purpose.
             loss = writes.loss or loss.format(name=self._name)
-            call.history.add(Writes(position - 1, writes.blocks, writes.is_certain and is_wanted, loss))
+            is_certain = writes.is_certain and is_wanted
+            call.history.add(Writes(position - 1, writes.blocks, is_certain, loss, submitted_at=writes.submitted_at))
+
+    def _is_foreign(self, writes: Writes) -> bool:
+        """Whether `writes` come from a task or thread that does not work for the block."""
+        if writes.submitted_at is not None and writes.submitted_at < self._first_position and not self._is_in_job:
+            return True
+        # A block can move on to other tasks, for example in a generator that is driven by `wait_for(anext(...))`.
+        has_moved = self._opener is not None and self._opener.done()
+        if writes.blocks is None or has_moved or self._has_all_threads:
+            return False
+        return self._block not in writes.blocks
 
     def _is_accidental(self, position: int) -> bool:
         """Whether the closing of a generator causes the running code's rollback to the savepoint at `position`."""

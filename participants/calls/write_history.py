@@ -42,6 +42,7 @@ class Writes(NamedTuple):
     loss: describes the rollback that has undone them, if the function may expect to keep them.
     is_event: they only publish events.
     is_committed: the function has called `session.commit()` to keep them.
+    submitted_at: if the job of a thread pool has made them, the position at which that job was submitted.
     """
 
     position: int
@@ -50,6 +51,7 @@ class Writes(NamedTuple):
     loss: str | None = None
     is_event: bool = False
     is_committed: bool = False
+    submitted_at: int | None = None
 
 
 class Update(NamedTuple):

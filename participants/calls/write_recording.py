@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from .generator_exit import Cleanup, running_cleanup
+from .pool_jobs import submitted_at
 from .running import RunningCall, call_of, current_call
 from .task_tree import AnyTask
 from .write_history import Blocks, Writes, entered_blocks
@@ -30,7 +31,7 @@ async def run_write[T](
     """Awaits and records a statement. effect_given: returns the actual effect, if the result shows a smaller one."""
     history = call.history
     history.settle()
-    history.running = Writes(history.position, running_blocks(call), effect is Effect.WRITE)
+    history.running = _current_writes(call, is_certain=effect is Effect.WRITE)
     try:
         result = await statement
     except Exception:
@@ -56,7 +57,12 @@ def note_write(branch: object, *, is_certain: bool = True, is_event: bool = Fals
     """Records that the running code changes rows or publishes an event on `branch`, or may do so."""
     call = call_of(branch)
     if call is not None and call.history.position:
-        call.history.add(Writes(call.history.position, running_blocks(call), is_certain, is_event=is_event))
+        call.history.add(_current_writes(call, is_certain=is_certain, is_event=is_event))
+
+
+def _current_writes(call: RunningCall, *, is_certain: bool, is_event: bool = False) -> Writes:
+    position, blocks = call.history.position, running_blocks(call)
+    return Writes(position, blocks, is_certain, is_event=is_event, submitted_at=submitted_at(call))
 
 
 def running_blocks(call: RunningCall) -> Blocks | None:

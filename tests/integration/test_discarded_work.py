@@ -366,6 +366,47 @@ async def test_a_rollback_that_undoes_the_work_of_another_thread_is_refused(benc
 @on("postgres", "sqlite")
 @pytest.mark.parametrize("block", ["transaction", "session"])
 @pytest.mark.parametrize("pool_class", [ThreadPoolExecutor, PoolWithContext])
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_a_rollback_that_undoes_the_work_of_an_earlier_job_is_refused(bench, block, pool_class, is_nested):
+    entered = threading.Event()
+
+    def function(branch):
+        def pay():
+            assert entered.wait(WITHIN_S)
+            return pool.submit(branch.execute, PAY).result() if is_nested else branch.execute(PAY)
+
+        with pool_class(2) as pool:
+            job = pool.submit(pay)
+            with suppress(LookupError), getattr(branch, block)():
+                entered.set()
+                job.result()
+                raise LookupError
+
+    assert await outcome(bench, function) == ("work_discarded", 0)
+
+
+@on("postgres", "sqlite")
+async def test_an_outer_block_may_roll_back_the_job_that_an_inner_block_has_undone(bench):
+    entered = threading.Event()
+
+    def function(branch):
+        def pay():
+            assert entered.wait(WITHIN_S)
+            branch.execute(PAY)
+
+        with suppress(LookupError), branch.transaction(), ThreadPoolExecutor() as pool:
+            job = pool.submit(pay)
+            with branch.transaction():
+                entered.set()
+                job.result()
+                raise LookupError
+
+    assert await outcome(bench, function) == (None, 0)
+
+
+@on("postgres", "sqlite")
+@pytest.mark.parametrize("block", ["transaction", "session"])
+@pytest.mark.parametrize("pool_class", [ThreadPoolExecutor, PoolWithContext])
 async def test_a_thread_may_roll_back_its_own_work_and_that_of_its_jobs(bench, block, pool_class):
     def optional(branch, run):
         with suppress(LookupError), getattr(branch, block)():
