@@ -12,6 +12,7 @@ work is kept for compatibility (see `RollbackGuard.roll_back`).
 
 from collections.abc import Awaitable, Callable
 from typing import Final
+from weakref import WeakMethod
 
 from .dropped_generators import Drop, current_drop
 from .generator_exit import Cleanup, is_left_on_purpose, running_cleanup
@@ -82,6 +83,15 @@ class RollbackGuard:
         self._set_by_cleanup: set[int] = set()
         """The positions of the savepoints that a generator's cleanup has set."""
 
+    @property
+    def call(self) -> RunningCall | None:
+        """The call that the block belongs to, if it is in progress."""
+        return call_of(self._branch)
+
+    def watch_events(self, is_idle: Callable[[], bool]) -> None:
+        """Marks the events that are published while `is_idle`, a method of the block's session, returns true."""
+        self._block.is_idle = WeakMethod(is_idle)
+
     def enter(self) -> None:
         """From now on, the writes of the running code and of the tasks that it creates belong to the block."""
         self._block.enter()
@@ -136,6 +146,11 @@ class RollbackGuard:
     def would_lose_writes(self, position: int) -> bool:
         """Whether any of the `undoable_writes` is certain."""
         return any(each.is_certain for each in self.undoable_writes(position))
+
+    def note_loss(self, loss: str) -> None:
+        """Fails the call, unless a later rollback shows that the function did not want the work."""
+        if (call := call_of(self._branch)) is not None:
+            call.history.add(Writes(call.history.position, None, True, loss))
 
     def note_possible_loss(self, loss: str, *, before: int | None = None) -> None:
         """Causes an alarm, unless a later rollback shows that the function did not want the work.

@@ -4,21 +4,33 @@ A *block* is one `branch.transaction()` or `branch.session()`. See `rollbacks` f
 """
 
 import math
+import threading
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Final, NamedTuple
-from weakref import WeakSet
+from weakref import WeakMethod, WeakSet
 
 from .task_tree import AnyTask
 
 
 @dataclass(slots=True, eq=False)
 class Block:
-    """The identity of a block. workers: tasks that are older than the block, and to which it may hand its work."""
+    """The identity of a block.
+
+    workers: tasks that are older than the block, and to which it may hand its work.
+    is_idle: for a session, tells whether it has committed, and has changed nothing since.
+    """
 
     is_left: bool = False
     workers: WeakSet[AnyTask] = field(default_factory=WeakSet)
+    is_idle: WeakMethod[Callable[[], bool]] | None = None
+
+    def has_just_committed(self) -> bool:
+        """Whether an event that is published now probably reports what the block's session has committed."""
+        is_idle = None if self.is_left or self.is_idle is None else self.is_idle()
+        return is_idle is not None and is_idle()
 
     def enter(self) -> None:
         """From now on, the writes of the running code and of the tasks that it creates belong to this block."""
@@ -42,6 +54,7 @@ class Writes(NamedTuple):
     loss: describes the rollback that has undone them, if the function may expect to keep them.
     is_event: they only publish events.
     is_committed: the function has called `session.commit()` to keep them.
+    follows_commit: they are events that were published between a session's commit and its next change.
     submitted_at: if the job of a thread pool has made them, the position at which that job was submitted.
     """
 
@@ -51,6 +64,7 @@ class Writes(NamedTuple):
     loss: str | None = None
     is_event: bool = False
     is_committed: bool = False
+    follows_commit: bool = False
     submitted_at: int | None = None
 
 
@@ -60,6 +74,11 @@ class Update(NamedTuple):
     position: int
     session: object
     new: object
+    thread: int
+
+
+_updates_lock: Final = threading.Lock()
+"""Sessions flush in their own threads, while a rollback may run on the event loop."""
 
 
 class WriteHistory:
@@ -100,10 +119,11 @@ class WriteHistory:
         if not self._writes or self._writes[-1] != writes:
             self._writes.append(writes)
 
-    def note_update(self, key: object, session: object, new: object) -> Update | None:
-        """Records an update. Returns the previous one with the same key, unless that has been rolled back."""
-        previous = self._updates.pop(key, None)
-        self._updates[key] = Update(self.position, session, new)
+    def note_update(self, keys: tuple[object, ...], session: object, new: object) -> list[Update | None]:
+        """Records an update under each key. Returns each key's previous update, unless that has been rolled back."""
+        with _updates_lock:
+            previous = [self._updates.pop(key, None) for key in keys]
+            self._updates.update(dict.fromkeys(keys, Update(self.position, session, new, threading.get_ident())))
         return previous
 
     def settle(self) -> None:
@@ -136,11 +156,17 @@ class WriteHistory:
         recent = takewhile(lambda each: each.position >= position, reversed(self._writes))
         return any(each.is_committed for each in recent)
 
+    def has_changed_rows(self, position: int) -> bool:
+        """Whether a statement since a position has certainly changed rows."""
+        recent = takewhile(lambda each: each.position >= position, reversed(self._writes))
+        return any(each.is_certain and not each.is_event for each in recent)
+
     def roll_back(self, position: int) -> list[Writes]:
         """Removes and returns the writes since the savepoint at `position`."""
         self.settle()
-        while self._updates and next(reversed(self._updates.values())).position >= position:
-            self._updates.popitem()
+        with _updates_lock:
+            while self._updates and next(reversed(self._updates.values())).position >= position:
+                self._updates.popitem()
         undone = []
         while self._writes and self._writes[-1].position >= position:
             undone.append(self._writes.pop())

@@ -62,7 +62,10 @@ def note_write(branch: object, *, is_certain: bool = True, is_event: bool = Fals
 
 def _current_writes(call: RunningCall, *, is_certain: bool, is_event: bool = False) -> Writes:
     position, blocks = call.history.position, running_blocks(call)
-    return Writes(position, blocks, is_certain, is_event=is_event, submitted_at=submitted_at(call))
+    follows_commit = is_event and any(each.has_just_committed() for each in entered_blocks.get())
+    return Writes(
+        position, blocks, is_certain, is_event=is_event, follows_commit=follows_commit, submitted_at=submitted_at(call)
+    )
 
 
 def running_blocks(call: RunningCall) -> Blocks | None:

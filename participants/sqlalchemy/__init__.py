@@ -21,7 +21,7 @@ factories       gives that session the class, options and listeners of the appli
 engine_setup    warns if a branch skips an engine's listeners, or ignores its database
 scoped          makes the application's scoped_session refer to that session
 second_sessions warns of another session on that session's connection
-stale_updates   notices a session that overwrites the update of a nested one
+stale_updates   notices a session that overwrites the update of another one
 readded         notices an object that is added to that session again although its INSERT was undone
 json_values     decodes JSON in the results of that session on PostgreSQL
 mysql_dialects  chooses the dialect of that session on MariaDB and MySQL

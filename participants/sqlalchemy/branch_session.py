@@ -11,7 +11,7 @@ from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from ..calls.session_watch import merged_states
 from .readded import ReaddedObjects
 from .session_block import LOST_BY_CLOSE, SessionBlock
-from .stale_updates import overwritten_column
+from .stale_updates import report_overwritten_updates
 
 
 class BranchSession(Session):
@@ -25,6 +25,7 @@ class BranchSession(Session):
         """The objects that the end of the block has detached. Their states outlive them."""
         self._inserted: WeakSet[InstanceState[Any]] = WeakSet()
         self._changed_attributes: WeakKeyDictionary[InstanceState[Any], set[str]] = WeakKeyDictionary()
+        block.guard.watch_events(self._is_idle)
 
     def begin(self, nested: bool = False) -> SessionTransaction:
         """Sets the savepoint at once."""
@@ -41,15 +42,9 @@ class BranchSession(Session):
 
     def rollback(self) -> None:
         """Also undoes events and direct statements when the session itself has done nothing yet."""
-        block = self.block
-        has_reason = block.ending or block.is_handling_exception() or self.in_nested_transaction()
-        block.may_be_cleanup = not has_reason and not self._has_unflushed_changes()
-        try:
-            if not self.in_transaction():
-                block.wait(block.rollback())
-            super().rollback()
-        finally:
-            block.may_be_cleanup = False
+        if not self.in_transaction():
+            self.block.wait(self.block.rollback())
+        super().rollback()
 
     def close(self) -> None:
         """Closes the session, and reports the work that this discards."""
@@ -99,6 +94,11 @@ class BranchSession(Session):
         """Whether a flush would write anything."""
         return bool(self.new or self.deleted or any(map(self.is_modified, self.dirty)))
 
+    def _is_idle(self) -> bool:
+        """Whether nothing has changed since a commit. Another thread may call this, so it examines no object."""
+        has_changes = self.identity_map.check_modified() or self.new or self.deleted
+        return not has_changes and self.block.is_between_transactions()
+
     def note_discarded_changes(self) -> None:
         """Call this before pending changes are discarded."""
         if not self.block.is_closed and self._has_unflushed_changes():
@@ -146,12 +146,7 @@ def _after_begin(session: BranchSession, transaction: SessionTransaction, _conne
 @event.listens_for(BranchSession, "after_flush")
 def _after_flush(session: BranchSession, _context: Any) -> None:
     session.note_changes()
-    if (column := overwritten_column(session)) is not None:
-        loss = (
-            f"overwrote {column}, which another branch.session() had changed since this session loaded it: use one "
-            "session for both changes, or call session.refresh() before the second change"
-        )
-        session.block.wait(session.block.note_possible_loss(loss))
+    report_overwritten_updates(session, session.block)
 
 
 @event.listens_for(BranchSession, "transient_to_pending")

@@ -1,13 +1,14 @@
 """Implements `branch.session()` on SQLite, with SQLAlchemy's dialect for the `sqlite3` module."""
 
 import logging
+import re
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import Engine, create_engine
+from sqlalchemy import Connection, Engine, create_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
@@ -22,6 +23,23 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
+_PRAGMA: Final = re.compile(r"\s*PRAGMA\s+(?:main\.)?(\w+)\s*[=(][^;]*[\s;]*", re.IGNORECASE)
+_HARMLESS_PRAGMAS: Final = frozenset(
+    (
+        "busy_timeout",
+        "cache_size",
+        "foreign_keys",
+        "journal_mode",
+        "journal_size_limit",
+        "mmap_size",
+        "recursive_triggers",
+        "synchronous",
+        "temp_store",
+        "wal_autocheckpoint",
+    )
+)
+"""The participant chooses these itself, or they only affect performance."""
+
 _lent: ContextVar[_Connection] = ContextVar("outlast_lent")
 """The object that the engine receives when it opens a connection."""
 
@@ -31,11 +49,20 @@ def session_on_sqlite(branch: "SqliteBranch", connection: Any, factory: Any) -> 
     """A session on the DB-API connection of `branch`."""
     block = SessionBlock(branch, _Savepoints(branch.savepoints))
     block.wait = partial(_run_alone, branch)
-    token = _lent.set(_Connection(connection, block))
+    with (
+        _connect(_Connection(connection, block)) as bind,
+        session_in(block, bind, factory, lambda _error: None) as session,
+    ):
+        yield session
+
+
+def _connect(connection: _Connection) -> Connection:
+    """Opens the connection in SQLAlchemy, which runs the application's listeners on the classes `Engine` and `Pool`."""
+    token = _lent.set(connection)
     try:
-        with _engine().connect() as bind, session_in(block, bind, factory, lambda _error: None) as session:
-            yield session
+        return _engine().connect()
     finally:
+        connection.is_connecting = False
         _lent.reset(token)
 
 
@@ -84,12 +111,38 @@ def _execute(cursor: Any, sql: str, parameters: Any, context: Any = None) -> Non
         block.wait(block.run_nested(nested[1], nested[2]))
 
 
+def _execute_setup(execute: Callable[..., Any], sql: str, parameters: Any = ()) -> Any:
+    """Skips a listener's PRAGMA, such as `foreign_keys=ON`, because an operation cannot change settings."""
+    if (pragma := _PRAGMA.fullmatch(sql)) is None:
+        return execute(sql, parameters)
+    if pragma[1].lower() not in _HARMLESS_PRAGMAS:
+        _warn_of_skipped_pragma(sql.strip())
+    return execute("")
+
+
+@cache
+def _warn_of_skipped_pragma(sql: str) -> None:
+    _log.warning("branch.session() has skipped a connect listener's %r: the participant's settings are fixed", sql)
+
+
 class _Connection:
     """Turns the commits and rollbacks of one session into savepoint operations."""
 
     def __init__(self, connection: Any, block: SessionBlock) -> None:
         self._connection, self.block = connection, block
-        self.cursor, self.close = connection.cursor, connection.close
+        self.close = connection.close
+        self.is_connecting = True
+        self.autocommit, self.isolation_level = False, ""
+        """Listeners change these attributes of `sqlite3` around a PRAGMA. They have no effect here."""
+
+    def cursor(self) -> Any:
+        cursor = self._connection.cursor()
+        if self.is_connecting:
+            cursor.execute = partial(_execute_setup, cursor.execute)
+        return cursor
+
+    def execute(self, sql: str, parameters: Any = ()) -> Any:
+        return self.cursor().execute(sql, parameters)
 
     def create_function(self, name: str, count: int, function: Callable[..., Any], **options: Any) -> None:
         if name != "floor":  # built into this SQLite, and the dialect's version would change it for other operations

@@ -6,7 +6,6 @@ when the block begins, in `begin()` and `begin_nested()`, and after each commit 
 """
 
 import re
-import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, Protocol
@@ -26,10 +25,10 @@ _QUERY_UNDONE_BY_CLOSE: Final = (
     "closed a session after a query that locks rows or calls a function, which rolled back that query but kept the"
     " events: leave the closing to branch.session(), or call commit() or rollback() first"
 )
-_EVENT_LOST_BY_CLEANUP: Final = (
-    "published an event after session.commit() and then called session.rollback(), which discarded the event: publish"
-    " before the commit, or after the branch.session() block. To discard an event on purpose, call session.begin()"
-    " before you publish it"
+_EVENT_OF_COMMIT_LOST: Final = (
+    "published an event after session.commit() and then rolled back the session, which discarded the event: publish"
+    " before the commit, or after the branch.session() block. If the event belongs to the next transaction, publish it"
+    " after that transaction's changes"
 )
 _LOST_AFTER_COMMIT: Final = (
     "rolled back a branch.session() block after a second session had committed on the block's connection, which also"
@@ -120,8 +119,6 @@ class SessionBlock:
         """Since the last commit, another session on the block's connection has called `commit()`, to no effect."""
         self.is_session_closing = False
         """The operation's own `session.close()` is running."""
-        self.may_be_cleanup = False
-        """The operation's own `session.rollback()` is running, and has no evident reason, such as an exception."""
         self.first_statement = 0
         """The position of the first statement in the session's transaction."""
         self.lost_by_close: str | None = None
@@ -129,11 +126,13 @@ class SessionBlock:
         self.wait: Callable[[Coroutine[Any, Any, Any]], Any] = await_only
         """Runs one of these coroutines for the session, whose code is synchronous."""
         self.is_closed = False
-        self._outer_exception = sys.exception()
 
-    def is_handling_exception(self) -> bool:
-        """Whether the caller is handling an exception that was raised inside the block."""
-        return sys.exception() is not None and sys.exception() is not self._outer_exception
+    def is_between_transactions(self) -> bool:
+        """Whether the session has committed, and has neither begun a transaction explicitly nor changed a row since."""
+        call = self.guard.call
+        if call is None or not self.commits or self._start is None or self._explicit is not None or self._nested:
+            return False
+        return not call.history.has_changed_rows(self._start[1])
 
     def is_unchanged_since_commit(self) -> bool:
         """Whether the session has committed, and neither a write nor `session.begin()` has followed."""
@@ -187,17 +186,7 @@ class SessionBlock:
         if explicit is not None:
             await self._return_to(explicit)
             return
-        drops_events = savepoint is not None and self._drops_events_of_commit(savepoint[1])
         await self.undo()
-        if drops_events:
-            self.guard.note_possible_loss(_EVENT_LOST_BY_CLEANUP, before=savepoint[1])
-
-    def _drops_events_of_commit(self, position: int) -> bool:
-        """Whether a rollback after a commit undoes only events, as the routine cleanup of a unit of work can."""
-        if not (self.may_be_cleanup and self.commits) or self.is_handling_exception():
-            return False
-        writes = [each for each in self.guard.undoable_writes(position) if each.is_certain]
-        return bool(writes) and all(each.is_event for each in writes)
 
     async def _end_read_only(self, savepoint: tuple[Any, int]) -> bool:
         """Ends the transaction of a closing session that has only read. Returns False if it needs a full rollback.
@@ -237,9 +226,16 @@ class SessionBlock:
         self.commit_lost |= self.commit_skipped
         undoes_commit = self.second_session_committed and self.guard.would_lose_writes(position)
         self.second_session_committed = False
+        drops_event = bool(self.commits) and any(each.follows_commit for each in self.guard.undoable_writes(position))
         await self._savepoints.roll_back(savepoint)
+        if drops_event:
+            self.guard.note_possible_loss(_EVENT_OF_COMMIT_LOST, before=position)
         if undoes_commit:
             self.guard.note_possible_loss(_LOST_AFTER_COMMIT, before=position)
+
+    async def note_loss(self, loss: str) -> None:
+        """A coroutine, so that it does not run at the same time as another thread's rollback."""
+        self.guard.note_loss(loss)
 
     async def note_possible_loss(self, loss: str) -> None:
         """A coroutine for the same reason as `note_discarded_changes`."""

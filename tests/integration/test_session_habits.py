@@ -4,7 +4,7 @@ from contextlib import closing, suppress
 from functools import partial
 
 import pytest
-from sqlalchemy import create_engine, event, text
+from sqlalchemy import Engine, create_engine, event, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
@@ -530,36 +530,109 @@ def publish_then_roll_back(session, branch, reason):
 
 @on("sqlite", "postgres", "mariadb")
 @pytest.mark.parametrize("reason", ["cleanup", "exception", "unwanted change"])
-async def test_a_routine_rollback_that_discards_the_event_of_a_commit_is_reported(bench, caplog, reason):
+async def test_a_rollback_that_discards_the_event_of_a_commit_is_reported(bench, caplog, reason):
     def work(branch):
         with branch.session() as session:
             publish_then_roll_back(session, branch, reason)
 
     assert await committed(bench, work) == (1, 0)
-    assert ("which discarded the event" in caplog.text) == (reason == "cleanup")
+    assert "which discarded the event" in caplog.text
 
 
 @on("sqlite", "postgres")
-async def test_an_exception_from_before_the_block_does_not_explain_the_rollback(bench, caplog):
+@pytest.mark.parametrize(
+    ("steps", "events", "is_reported"),
+    [
+        ("add commit publish", 1, True),
+        ("add commit read publish", 1, True),
+        ("add commit publish commit", 2, False),
+        ("add publish commit", 2, False),
+        ("add flush publish commit", 2, False),
+        ("begin publish add commit", 2, False),
+    ],
+)
+async def test_an_import_that_skips_a_duplicate_reports_the_lost_event(bench, caplog, steps, events, is_reported):
+    def load(branch, session, account):
+        actions = {
+            "add": lambda: session.add(account),
+            "read": lambda: account.balance,
+            "publish": lambda: branch.publish("opened", "account", {}),
+        }
+        for step in steps.split():
+            (actions.get(step) or getattr(session, step))()
+
     def work(branch):
-        try:
-            int("not a number")
-        except ValueError:
-            with branch.session() as session:
-                publish_then_roll_back(session, branch, "cleanup")
+        with branch.session() as session:
+            for name in ("yan", "ann", "zoe"):
+                try:
+                    load(branch, session, Account(name=name, balance=1))
+                except IntegrityError:
+                    session.rollback()
+
+    assert await committed(bench, work) == (0, events)
+    assert ("which discarded the event" in caplog.text) is is_reported
+
+
+@on("sqlite", "postgres")
+async def test_an_exception_that_leaves_the_block_and_discards_the_event_of_a_commit_is_reported(bench, caplog):
+    def work(branch):
+        maker = sessionmaker()
+        event.listen(maker, "after_commit", lambda _: branch.publish("paid", "ann", {}))
+        with suppress(LookupError), branch.session(maker) as session:
+            pay(session)
+            session.commit()
+            raise LookupError
 
     assert await committed(bench, work) == (1, 0)
     assert "which discarded the event" in caplog.text
 
 
 @on("postgres", "mariadb")
-async def test_the_routine_rollback_of_an_async_session_is_reported_too(bench, caplog):
+async def test_the_rollback_of_an_async_session_is_reported_too(bench, caplog):
     async def work(branch):
         async with branch.session() as session:
             await session.run_sync(publish_then_roll_back, branch, "cleanup")
 
     assert await committed(bench, work) == (1, 0)
     assert "which discarded the event" in caplog.text
+
+
+def sets_a_pragma_on_a_cursor(connection, _record):
+    before, connection.autocommit = connection.autocommit, True
+    with closing(connection.cursor()) as cursor:
+        cursor.execute("PRAGMA foreign_keys=ON")
+    connection.autocommit = before
+
+
+def sets_pragmas_on_the_connection(connection, _record):
+    connection.isolation_level = None
+    connection.execute("pragma journal_mode = WAL;").fetchone()
+    connection.execute("PRAGMA busy_timeout(5000)")
+
+
+def changes_how_like_compares(connection, _record):
+    connection.execute("PRAGMA case_sensitive_like = ON")
+
+
+@on("sqlite")
+@pytest.mark.parametrize(
+    ("listener", "warnings"),
+    [(sets_a_pragma_on_a_cursor, 0), (sets_pragmas_on_the_connection, 0), (changes_how_like_compares, 1)],
+)
+async def test_a_listener_for_all_engines_may_set_pragmas(bench, caplog, listener, warnings):
+    on_sqlite._warn_of_skipped_pragma.cache_clear()
+
+    def work(branch):
+        for _ in range(2):
+            with branch.session() as session:
+                pay(session)
+
+    event.listen(Engine, "connect", listener)
+    try:
+        assert await committed(bench, work) == (2, 0)
+    finally:
+        event.remove(Engine, "connect", listener)
+    assert caplog.text.count("has skipped a connect listener's") == warnings
 
 
 @on("sqlite")

@@ -1,5 +1,7 @@
 """An operation that commits without part of its work, through no error that it can see, raises an alarm."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import asyncpg
@@ -208,6 +210,41 @@ async def test_an_async_session_that_overwrites_a_nested_update_is_reported(benc
 
     assert await run_as(bench, "operation", work) is None
     assert ["overwrote Account.balance" in alarm for alarm in alarms(caplog)] == [True]
+
+
+@on("sqlite", "postgres", "mariadb")
+async def test_sessions_in_threads_that_overwrite_each_other_are_refused(bench):
+    loaded = threading.Barrier(2, timeout=10)
+
+    def charge(branch):
+        with branch.session() as session:
+            ann = session.get(Account, "ann", with_for_update=True)
+            loaded.wait()
+            ann.balance -= 1
+
+    def work(branch):
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(charge, [branch] * 2))
+
+    reason = await run_as(bench, "operation", work)
+    assert reason.startswith("work_discarded: work overwrote Account.balance, which a session in another thread")
+    assert await bench.balance("ann") == 100
+
+
+@on("sqlite", "postgres", "mariadb")
+async def test_sessions_in_threads_may_update_one_row_under_a_lock(bench, caplog):
+    lock = threading.Lock()
+
+    def charge(branch, fee):
+        with lock:
+            charge_fee(branch, fee=fee)
+
+    def work(branch):
+        with ThreadPoolExecutor(3) as pool:
+            list(pool.map(charge, [branch] * 6, [1, -1, 1, 2, -2, 2]))
+
+    assert await run_as(bench, "operation", work) is None
+    assert (await bench.balance("ann"), alarms(caplog)) == (97, [])
 
 
 @on("sqlite", "postgres")
