@@ -11,13 +11,17 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from .generator_exit import Cleanup, cleanup_in_thread, running_cleanup
-from .pool_jobs import served_job, submitted_at
+from .pool_jobs import current_job, served_job
 from .running import RunningCall, current_call, is_function_thread, used_too_late
-from .write_history import Blocks, entered_blocks
+from .write_history import Blocks, Job, entered_blocks
+
+served_thread: Final[ContextVar[int | None]] = ContextVar("outlast_served_thread", default=None)
+"""In the task of a bridge: the `calling_thread` of the request that is running."""
 
 
 class Bridge:
@@ -42,12 +46,17 @@ class Bridge:
         """Whether the caller is on the event loop's thread."""
         return threading.get_ident() == self._loop_thread
 
+    @property
+    def calling_thread(self) -> int | None:
+        """The ID of the caller's thread, or None if it is the function's own."""
+        return None if is_function_thread(self.call) else threading.get_ident()
+
     def run[T](self, work: Callable[[], Awaitable[T]], *, sends_sql: bool = True) -> T:
         """Awaits `work()` in the call's task, and blocks until it ends. Raises `RuntimeError` if the call is over."""
         if self.on_loop:
             raise RuntimeError("a synchronous branch cannot be used on the event loop, which it would block forever")
         reply: Future[T] = Future()
-        thread = None if is_function_thread(self.call) else threading.get_ident()
+        thread = self.calling_thread
         with self._lock:
             if self._is_closed:
                 reply.cancel()
@@ -55,7 +64,7 @@ class Bridge:
                 self.is_used |= sends_sql
                 if current_call.get() is self.call:
                     self._outer_blocks = entered_blocks.get()
-                job = submitted_at(self.call)
+                job = current_job(self.call)
                 request = partial(self._on_behalf_of, thread, job, self._outer_blocks, running_cleanup(), work)
                 self._requests.append((reply, request))
                 self._wake()
@@ -90,18 +99,20 @@ class Bridge:
             self._requests.clear()
 
     async def _on_behalf_of[T](
-        self, thread: int | None, job: int | None, outer: Blocks, cleanup: Cleanup, work: Callable[[], Awaitable[T]]
+        self, thread: int | None, job: Job | None, outer: Blocks, cleanup: Cleanup, work: Callable[[], Awaitable[T]]
     ) -> T:
         """Awaits `work()` in the state of the thread that has sent it, because one task serves all threads."""
         # Other threads are assumed to work for the blocks that the function's own thread has entered.
         entered_blocks.set(tuple(dict.fromkeys(outer + self._blocks.get(None, ()) + self._blocks.get(thread, ()))))
         cleanup_in_thread.set(cleanup)
         served_job.set(job)
+        served_thread.set(thread)
         try:
             return await work()
         finally:
             cleanup_in_thread.set(Cleanup.NONE)
             served_job.set(None)
+            served_thread.set(None)
             inherited = set(outer)
             self._blocks[thread] = tuple(each for each in entered_blocks.get() if each not in inherited)
 

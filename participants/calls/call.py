@@ -35,7 +35,6 @@ import asyncio
 import inspect
 import logging
 import sys
-import threading
 from collections.abc import Callable
 from contextlib import _GeneratorContextManagerBase
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
@@ -100,7 +99,7 @@ class Call(NamedTuple):
         """Runs the function on a synchronous branch. Raises what the function raises, and `Refuse` for a mistake."""
         call = self._begin(branch)
         call.in_thread = call.on_sqlite = True
-        call.thread = threading.get_ident()
+        call.begin_in_thread()
         watch_pool_jobs()
         token = current_call.set(call)
         calls_by_branch[id(call.branch)] = call

@@ -17,10 +17,10 @@ from weakref import WeakMethod
 from .dropped_generators import Drop, current_drop
 from .generator_exit import Cleanup, is_left_on_purpose, running_cleanup
 from .left_tasks import is_queue_worker
-from .pool_jobs import submitted_at
+from .pool_jobs import current_job
 from .running import RunningCall, call_of, is_function_thread
 from .task_tree import AnyTask
-from .write_history import Block, Writes
+from .write_history import Block, Job, Writes
 from .write_recognition import Effect
 from .write_recording import run_write, running_blocks, task_of
 
@@ -75,8 +75,8 @@ class RollbackGuard:
         self._opener: AnyTask | None = None
         self._has_all_threads = False
         """On SQLite, other threads are assumed to work for a block that the function's own thread has opened."""
-        self._is_in_job = False
-        """Whether the job of a thread pool has opened the block."""
+        self._job: Job | None = None
+        """The job that has opened the block, in a plain function."""
         self._first_position = 0
         self._added_position = 0
         """The position at which an object was last added to the block's session."""
@@ -183,7 +183,7 @@ class RollbackGuard:
             return 0
         self._opener = self._opener or task_of(call)
         self._has_all_threads |= call.on_sqlite and not call.history.has_own_loop and is_function_thread(call)
-        self._is_in_job |= submitted_at(call) is not None
+        self._job = self._job or current_job(call)
         if call.tree.has_tasks:
             self._adopt_workers(call)
         position = call.history.add_savepoint()
@@ -229,14 +229,14 @@ class RollbackGuard:
             # Lost writes stay in the history, because an enclosing block may still roll them back on purpose.
             loss = writes.loss or loss.format(name=self._name)
             is_certain = writes.is_certain and is_wanted
-            call.history.add(Writes(position - 1, writes.blocks, is_certain, loss, submitted_at=writes.submitted_at))
+            call.history.add(Writes(position - 1, writes.blocks, is_certain, loss, job=writes.job))
 
     def _is_foreign(self, writes: Writes) -> bool:
         """Whether `writes` come from a task or thread that does not work for the block."""
-        if writes.submitted_at is not None and writes.submitted_at < self._first_position and not self._is_in_job:
-            return True
+        if writes.job is not None and (submitted_at := writes.job.submitted_by(self._job)) is not None:
+            return submitted_at < self._first_position
         # A block can move on to other tasks, for example in a generator that is driven by `wait_for(anext(...))`.
-        has_moved = self._opener is not None and self._opener.done()
+        has_moved = (self._opener is not None and self._opener.done()) or (self._job is not None and self._job.is_done)
         if writes.blocks is None or has_moved or self._has_all_threads:
             return False
         return self._block not in writes.blocks

@@ -23,7 +23,7 @@ from .other_sessions import OtherSessions
 from .outcomes import Refuse
 from .task_tree import TaskTree
 from .unwinding import Drop
-from .write_history import WriteHistory
+from .write_history import Job, WriteHistory
 
 _log = logging.getLogger(__name__)
 
@@ -103,6 +103,7 @@ class RunningCall:
         "unawaited",
         "unawaited_site",
         "unstarted",
+        "uses_django",
         "writes",
         "wrote_outside",
     )
@@ -125,7 +126,7 @@ class RunningCall:
         """The ID of that thread, once the function has begun."""
         self.is_async = False
         """The function is an `async def`."""
-        self.on_sqlite = False
+        self.on_sqlite = self.uses_django = False
         self.restarts = False
         """The function has failed in its thread for lack of an event loop, and will be called on the loop."""
         self.mistake: Refuse | None = None
@@ -169,6 +170,10 @@ class RunningCall:
         """The tasks that have failed, and whose exceptions the function may still retrieve."""
         self.reports_failed_tasks = False
         """The function has returned a result other than `Started`, and no such task has been reported yet."""
+
+    def begin_in_thread(self) -> None:
+        """Call this in the thread of a plain function, before the function."""
+        self.thread, self.history.root_job = threading.get_ident(), Job()
 
     def fail(self, code: str, what: str, site: CallSite | None = None) -> Refuse:
         """Records a mistake, and returns the refusal that names it. what: continues the function's name.
@@ -219,12 +224,14 @@ def call_of(branch: object) -> RunningCall | None:
 
 
 def is_function_thread(call: RunningCall) -> bool:
-    """Whether the caller is the thread of a plain function, or the event loop that it runs, as Django's functions do.
+    """Whether the caller is the thread of a plain function, or the event loop that Django runs for that function.
 
     The context alone cannot tell, because workers may have a copy of it, as with `asyncio.to_thread`.
     """
     if threading.get_ident() == call.thread:
         return True
+    if not call.uses_django or call.thread is None:
+        return False
     try:
         asyncio.get_running_loop()
     except RuntimeError:

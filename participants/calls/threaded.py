@@ -8,7 +8,6 @@ its branch is refused as retryable, and later calls run on the loop.
 import asyncio
 import logging
 import sys
-import threading
 import traceback
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
@@ -73,7 +72,7 @@ class ThreadedCall:
         return value
 
     def _in_thread(self, function: Callable[[], Any]) -> Any:
-        self._call.thread = threading.get_ident()
+        self._call.begin_in_thread()
         try:
             return function()
         except RuntimeError as error:

@@ -45,6 +45,24 @@ entered_blocks: Final[ContextVar[Blocks]] = ContextVar("outlast_entered_blocks",
 """The blocks around the running code. A task inherits those in which it was created."""
 
 
+@dataclass(slots=True, eq=False)
+class Job:
+    """A job of a thread pool. parent: the job that submitted it. position: that of the history at the time."""
+
+    parent: Job | None = None
+    position: int = 0
+    is_done: bool = False
+
+    def submitted_by(self, ancestor: Job | None) -> int | None:
+        """The position at which `ancestor` submitted this job or one that has led to it, or None if it did neither."""
+        job = self
+        while job.parent is not None:
+            if job.parent is ancestor:
+                return job.position
+            job = job.parent
+        return None
+
+
 class Writes(NamedTuple):
     """Consecutive writes from the same blocks.
 
@@ -55,7 +73,7 @@ class Writes(NamedTuple):
     is_event: they only publish events.
     is_committed: the function has called `session.commit()` to keep them.
     follows_commit: they are events that were published between a session's commit and its next change.
-    submitted_at: if the job of a thread pool has made them, the position at which that job was submitted.
+    job: the job that has made them, if any (see `pool_jobs`).
     """
 
     position: int
@@ -65,7 +83,7 @@ class Writes(NamedTuple):
     is_event: bool = False
     is_committed: bool = False
     follows_commit: bool = False
-    submitted_at: int | None = None
+    job: Job | None = None
 
 
 class Update(NamedTuple):
@@ -84,7 +102,7 @@ _updates_lock: Final = threading.Lock()
 class WriteHistory:
     """The writes that a rollback to a savepoint could still undo, and those that a rollback has lost."""
 
-    __slots__ = ("_updates", "_writes", "delegating", "has_own_loop", "position", "running")
+    __slots__ = ("_updates", "_writes", "delegating", "has_own_loop", "position", "root_job", "running")
 
     def __init__(self) -> None:
         self._writes: list[Writes] = []
@@ -96,6 +114,8 @@ class WriteHistory:
         """The blocks that have workers."""
         self.has_own_loop = False
         """Whether the call runs in a thread, and may start an event loop there, as a Django function does."""
+        self.root_job: Job | None = None
+        """Stands for the thread of a plain function."""
         self.running: Writes | None = None
         """A statement whose task has not seen the result yet. Another task may already be able to roll it back."""
 

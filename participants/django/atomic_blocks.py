@@ -22,7 +22,7 @@ _LOSS: Final = (
 def watch_atomic_blocks(wrapper: Any) -> None:
     """Checks every rollback to a savepoint on the `DatabaseWrapper` of the running call."""
     if (call := current_call.get()) is not None:
-        call.history.has_own_loop = call.task is None
+        call.uses_django, call.history.has_own_loop = True, call.task is None
         watch = _Watch(wrapper, call.history)
         wrapper.savepoint, wrapper.savepoint_commit = watch.create, watch.release
         wrapper.savepoint_rollback = watch.roll_back

@@ -63,13 +63,13 @@ class MariaDbBranch(Publishes):
     """
 
     __slots__ = (
-        "_ids",
         "_runs",
         "branch",
         "calls",
         "failure",
         "flavor",
         "gid",
+        "insert_ids",
         "leaves",
         "only_reads",
         "rollbacks",
@@ -83,7 +83,7 @@ class MariaDbBranch(Publishes):
         self.gid, self.branch = gid, branch
         self.flavor = runs.flavor
         """The kind of server that the branch runs on."""
-        self._ids = InsertIds()
+        self.insert_ids = InsertIds()
         self.failure: BaseException | None = None
         self.only_reads = True
         """True while only plain SELECTs have run. A function called by a SELECT may still have written."""
@@ -103,16 +103,16 @@ class MariaDbBranch(Publishes):
     @property
     def last_id(self) -> int:
         """The most recently generated AUTO_INCREMENT value, which may come from an earlier INSERT than the latest."""
-        return self._ids.last
+        return self.insert_ids.last
 
     @last_id.setter
     def last_id(self, value: int) -> None:
-        self._ids.last = value
+        self.insert_ids.last = value
 
     @property
     def lastrowid(self) -> int:
         """The AUTO_INCREMENT value of the latest INSERT or REPLACE, or 0 if it had none, as in the drivers."""
-        return self._ids.lastrowid
+        return self.insert_ids.lastrowid
 
     @statement
     async def execute(self, sql: str, parameters: Parameters = ()) -> int:
@@ -160,7 +160,7 @@ class MariaDbBranch(Publishes):
         except BaseException as error:
             self.failure = error
             raise
-        self._ids.note(sql, inserts=word in ("INSERT", "REPLACE"), changed=changed, generated=last_id)
+        self.insert_ids.note(sql, inserts=word in ("INSERT", "REPLACE"), changed=changed, generated=last_id)
         return changed, rows
 
     @overload

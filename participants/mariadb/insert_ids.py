@@ -9,7 +9,9 @@ kinds of program apart, so the suspicious pattern is only logged.
 import logging
 import re
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
+
+from ..calls.bridge import served_thread
 
 _log = logging.getLogger(__name__)
 
@@ -20,16 +22,24 @@ _TARGET: Final = re.compile(
 _SKIPS_DUPLICATES: Final = re.compile(r"\bIGNORE\b|\bON\s+DUPLICATE\s+KEY\b", re.IGNORECASE)
 
 
+class ThreadIds(NamedTuple):
+    """What `last_id` and `lastrowid` would be if a thread had the connection to itself."""
+
+    last_id: int = 0
+    lastrowid: int = 0
+
+
 class InsertIds:
     """The IDs of one branch.
 
     lastrowid: what the driver reported for the latest INSERT or REPLACE.
     """
 
-    __slots__ = ("_generating", "_last", "_skipped", "lastrowid")
+    __slots__ = ("_by_thread", "_generating", "_last", "_skipped", "lastrowid")
 
     def __init__(self) -> None:
         self._last = self.lastrowid = 0
+        self._by_thread: dict[int | None, ThreadIds] = {}
         self._generating: set[str] = set()
         """The statements that have generated IDs. They are parsed only after a skipped duplicate."""
         self._skipped: str | None = None
@@ -37,6 +47,11 @@ class InsertIds:
 
     def note(self, sql: str, *, inserts: bool, changed: int, generated: int) -> None:
         """Records the outcome of a statement."""
+        if generated or inserts:
+            earlier = self._by_thread.get(thread := served_thread.get(), ThreadIds(self._last))
+            self._by_thread[thread] = ThreadIds(
+                generated or earlier.last_id, generated if inserts else earlier.lastrowid
+            )
         self._last = generated or self._last
         if not inserts:
             return
@@ -45,6 +60,10 @@ class InsertIds:
             self._generating.add(sql)
         is_stale = self._last and not generated and not changed and _SKIPS_DUPLICATES.search(sql)
         self._skipped = sql if is_stale else None
+
+    def of_thread(self, thread: int | None) -> ThreadIds | None:
+        """The IDs of a thread that has inserted rows, if another thread has too."""
+        return self._by_thread.get(thread) if len(self._by_thread) > 1 else None
 
     @property
     def last(self) -> int:

@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, overload
 
 from ..calls.sync_branch import SyncBranch
+from .insert_ids import ThreadIds
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
@@ -18,12 +19,17 @@ class SyncMariaDbBranch(SyncBranch["MariaDbBranch"]):
     @property
     def last_id(self) -> int:
         """The most recently generated AUTO_INCREMENT value, which may come from an earlier INSERT than the latest."""
-        return self.async_branch.last_id
+        latest = self.async_branch.last_id  # read first, because another thread may be inserting a row
+        return latest if (own := self._own_ids()) is None else own.last_id
 
     @property
     def lastrowid(self) -> int:
         """The AUTO_INCREMENT value of the latest INSERT or REPLACE, or 0 if it had none, as in the drivers."""
-        return self.async_branch.lastrowid
+        latest = self.async_branch.lastrowid
+        return latest if (own := self._own_ids()) is None else own.lastrowid
+
+    def _own_ids(self) -> ThreadIds | None:
+        return self.async_branch.insert_ids.of_thread(self._bridge.calling_thread)
 
     def execute(self, sql: str, parameters: "Parameters" = ()) -> int:
         """Runs one statement and returns the number of rows that it changed. Raises the driver's errors."""

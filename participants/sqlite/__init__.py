@@ -6,6 +6,8 @@
 | `store.py` | runs a batch of messages as one SQLite transaction |
 | `work.py` | runs operations, and records the changes of branches |
 | `branch.py` | `SqliteBranch`, through which an operation runs SQL |
+| `cursors.py` | the cursors that a branch returns |
+| `latest_write.py` | notices a thread that would get another thread's rowid or row count |
 | `savepoints.py` | the savepoints of `branch.transaction()` and of sessions |
 | `dbapi.py` | a DB-API connection on a branch, for SQLAlchemy and Django |
 | `for_update.py` | locks the rows that an ORM selects for update |

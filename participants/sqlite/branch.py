@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NoReturn, overload
+from typing import TYPE_CHECKING, Any, Final, overload
 
 import apsw
 
@@ -18,10 +18,13 @@ from ..calls.rollbacks import RollbackGuard
 from ..calls.running import used_too_late
 from ..calls.sql_text import require_sql_text
 from ..calls.tracking import tracked
+from ..calls.write_recognition import is_write
 from ..calls.write_recording import note_statement
 from ..events.event import Data, Delay, Key, published
 from ..manager import BranchId
 from ..operations import Refuse
+from .cursors import BranchCursor
+from .latest_write import LatestWrite
 from .locks import LockConflict, Locks, Mode, RowLock, WantedLocks
 from .numpy_values import adapt_numpy_values
 from .outbox import PUBLISH
@@ -84,7 +87,7 @@ class SqliteBranch:
         "_cursors",
         "_db",
         "_finished",
-        "_is_shared",
+        "_latest_write",
         "_locks",
         "_over",
         "_savepoints",
@@ -115,7 +118,7 @@ class SqliteBranch:
     ) -> None:
         self.gid, self.branch = key
         self._db, self._tables, self._locks, self._wanted = db, tables, locks, wanted
-        self._cursors: list[_Cursor] = []
+        self._cursors: list[BranchCursor] = []
         self._several: list[apsw.Cursor] = []
         """The cursors that may have been given several statements."""
         self._finished = 0
@@ -124,8 +127,7 @@ class SqliteBranch:
         self.mutex = threading.RLock()
         """Makes threads take turns, because APSW rejects a call while another thread is using the connection."""
         self._thread = threading.get_ident()
-        self._is_shared = False
-        """Whether another thread has used the branch, so that reading a row also needs `mutex`."""
+        self._latest_write: LatestWrite | None = None
         self.missed_locks: set[str] = set()
         """The tables in which the latest call of `lock_shared` or `lock_for_update` met a conflict."""
         self.published = 0
@@ -140,6 +142,11 @@ class SqliteBranch:
         """The refusal for a statement that met a locked row and has not succeeded since."""
         self.has_set_sequence = False
         """Whether a statement has changed SQLite's AUTOINCREMENT counters directly, which no changeset records."""
+
+    @property
+    def _is_shared(self) -> bool:
+        """Whether another thread has used the branch, so that reading a row also needs `mutex`."""
+        return self._latest_write is not None
 
     @property
     def idempotency_key(self) -> str:
@@ -164,8 +171,8 @@ class SqliteBranch:
 
     def _execute_on_new_cursor(
         self, sql: str, parameters: Sequence[Value] | Mapping[str, Value], trace: "apsw.ExecTracer | None"
-    ) -> _Cursor:
-        cursor = _Cursor(self.live_connection())
+    ) -> BranchCursor:
+        cursor = BranchCursor(self.live_connection())
         cursor.branch = self
         cursor.exec_trace = trace
         self._cursors.append(cursor)
@@ -175,8 +182,7 @@ class SqliteBranch:
         elif self._is_shared:
             cursor.watch_rows()
         parameters = adapt_numpy_values(self, parameters)
-        if self._savepoints is not None:
-            note_statement(self, sql, is_event=sql is PUBLISH)
+        self.note_start(sql)
         self.statement = sql, parameters
         try:
             apsw.Cursor.execute(cursor, sql, parameters, prepare_flags=OPERATION_FLAGS)
@@ -186,11 +192,12 @@ class SqliteBranch:
         self.note_success(sql)
         return cursor
 
-    def prepare_for(self, sql: str) -> None:
-        """For cursors: raises unless a statement may run now, and records `sql` for the checks of rollbacks."""
-        self.live_connection()
+    def note_start(self, sql: str) -> None:
+        """For cursors: records that `sql` is about to run."""
+        if self._latest_write is not None:
+            self._latest_write.note_statement(self, sql)
         if self._savepoints is not None:
-            note_statement(self, sql)
+            note_statement(self, sql, is_event=sql is PUBLISH)
 
     def note_failure(self, error: apsw.ConstraintError) -> None:
         """For cursors: remembers that `statement` met a locked row, in case the operation catches the error."""
@@ -280,7 +287,11 @@ class SqliteBranch:
         db = self.live_connection()
         for cursor in self._cursors[self._finished :]:
             with suppress(apsw.CursorClosedError, apsw.ExecutionCompleteError):
-                if not cursor.is_readonly and cursor not in self._several:  # `require_all_run` checks those
+                if cursor.is_readonly or cursor in self._several:  # `require_all_run` checks those
+                    continue
+                if self._is_shared:
+                    cursor.finish()
+                else:
                     cursor.close()
         self._finished = len(self._cursors)
         return db
@@ -305,7 +316,7 @@ class SqliteBranch:
 
     def _share(self) -> None:
         """Makes all cursors take `mutex` from now on, and waits for a read that began without it."""
-        self._is_shared = True
+        self._latest_write = LatestWrite(self._thread if any(map(is_write, self.executed)) else None)
         for cursor in self._cursors:
             cursor.watch_rows()
         while _is_busy(self._db):
@@ -414,89 +425,6 @@ class SqliteBranch:
         self._cursors, self._several = [], []
 
 
-class _Cursor(apsw.Cursor):
-    """Reports to the branch the further statements that an operation runs on the cursor itself."""
-
-    branch: SqliteBranch
-
-    @property
-    def rowcount(self) -> NoReturn:
-        raise _only_in_sqlite3("rowcount", "changes")
-
-    @property
-    def lastrowid(self) -> NoReturn:
-        raise _only_in_sqlite3("lastrowid", "last_insert_rowid")
-
-    def watch_rows(self) -> None:
-        """Makes this a `_RowWatchingCursor`. That is not the default, because it reads rows several times slower."""
-        self.__class__ = _RowWatchingCursor
-
-    def execute(self, statements: str, bindings: Any = None, **options: Any) -> apsw.Cursor:
-        if ";" in statements.rstrip("; \n"):
-            self.watch_rows()
-        with self.branch.mutex:
-            self.branch.statement = statements, bindings
-            return self._run(super().execute, statements, bindings, options)
-
-    def executemany(self, statements: str, sequenceofbindings: Any, **options: Any) -> apsw.Cursor:
-        self.watch_rows()
-        with self.branch.mutex:
-            self.branch.statement = statements, ()
-            return self._run(super().executemany, statements, sequenceofbindings, options)
-
-    def _run(self, run: Callable[..., object], sql: str, bindings: Any, options: Mapping[str, Any]) -> apsw.Cursor:
-        self.branch.prepare_for(sql)
-        try:
-            run(sql, bindings, **options)
-        except apsw.ConstraintError as error:
-            self.branch.note_failure(error)
-            raise
-        self.branch.note_success(sql)
-        return self
-
-
-class _RowWatchingCursor(_Cursor):
-    """For a shared branch, or for several statements: reading past one statement's last row runs the next one."""
-
-    def __next__(self) -> Any:
-        try:
-            with self.branch.mutex:
-                return super().__next__()
-        except apsw.ConstraintError as error:
-            self.branch.note_failure(error)
-            raise
-
-    def fetchone(self) -> Any:
-        return next(self, None)
-
-    def fetchall(self) -> list[Any]:
-        return list(self)
-
-    def get_description(self) -> Any:
-        with self.branch.mutex:
-            return super().get_description()
-
-    getdescription = get_description
-
-    @property
-    def description(self) -> Any:  # type: ignore[override]  # APSW's stubs wrongly declare it writable
-        with self.branch.mutex:
-            return super().description
-
-    def close(self, force: bool = False) -> None:
-        with self.branch.mutex:
-            super().close(force)
-
-    @property
-    def get(self) -> Any:
-        try:
-            with self.branch.mutex:
-                return super().get
-        except apsw.ConstraintError as error:
-            self.branch.note_failure(error)
-            raise
-
-
 def _is_busy(db: apsw.Connection) -> bool:
     """Whether another thread is inside a call of SQLite."""
     try:
@@ -504,13 +432,6 @@ def _is_busy(db: apsw.Connection) -> bool:
     except apsw.ThreadingViolationError:
         return True
     return False
-
-
-def _only_in_sqlite3(attribute: str, function: str) -> AttributeError:
-    return AttributeError(
-        f"a SQLite branch uses APSW, whose cursors have no {attribute}: add RETURNING to the statement, or call "
-        f'branch.one("SELECT {function}()")[0] directly after it'
-    )
 
 
 def locked_table(error: BaseException | None) -> str | None:

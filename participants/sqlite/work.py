@@ -279,6 +279,13 @@ class Worker:
             branch.end()
         if not self._db.in_transaction:
             # An interrupt, or a conflict clause that rolls back, took the whole transaction with it.
+            if refusal is None:
+                _log.error(
+                    "branch %s of %s failed: its function caught an error that had rolled back the whole transaction, "
+                    "as INSERT OR ROLLBACK does. Let such an error propagate",
+                    branch.branch,
+                    branch.gid,
+                )
             raise TransactionLost(BranchId(branch.gid, branch.branch), refusal or Refuse("operation_failed"))
         if refusal is None and self._db.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
             refusal = Refuse("constraint: a foreign key has no parent")

@@ -386,6 +386,53 @@ async def test_a_rollback_that_undoes_the_work_of_an_earlier_job_is_refused(benc
 
 
 @on("postgres", "sqlite")
+@pytest.mark.parametrize("block", ["transaction", "session"])
+@pytest.mark.parametrize("pool_class", [ThreadPoolExecutor, PoolWithContext])
+async def test_a_job_may_roll_back_the_jobs_that_it_submits_in_its_block(bench, block, pool_class):
+    def function(branch):
+        def optional():
+            with suppress(LookupError), getattr(branch, block)():
+                pool.submit(branch.execute, PAY).result()
+                raise LookupError
+
+        with pool_class(2) as pool:
+            pool.submit(optional).result()
+
+    assert await outcome(bench, function) == (None, 0)
+
+
+@on("postgres", "sqlite")
+async def test_a_block_may_move_from_one_job_to_the_next(bench):
+    def function(branch):
+        block = branch.transaction()
+        for step in ([block.__enter__], [branch.execute, PAY], [block.__exit__, LookupError, LookupError(), None]):
+            with PoolWithContext(1) as pool:
+                pool.submit(*step).result()
+
+    assert await outcome(bench, function) == (None, 0)
+
+
+@on("postgres", "sqlite")
+async def test_a_job_with_its_own_event_loop_cannot_undo_the_work_of_another_job(bench):
+    entered, paid = threading.Event(), threading.Event()
+
+    async def optional(branch):
+        with suppress(LookupError), branch.transaction():
+            entered.set()
+            assert paid.wait(WITHIN_S)
+            raise LookupError
+
+    def function(branch):
+        with PoolWithContext() as pool:
+            pool.submit(lambda: asyncio.run(optional(branch)))
+            assert entered.wait(WITHIN_S)
+            pool.submit(branch.execute, PAY).result()
+            paid.set()
+
+    assert await outcome(bench, function) == ("work_discarded", 0)
+
+
+@on("postgres", "sqlite")
 async def test_an_outer_block_may_roll_back_the_job_that_an_inner_block_has_undone(bench):
     entered = threading.Event()
 

@@ -151,3 +151,65 @@ async def test_each_thread_gets_the_row_count_of_its_own_statement(bench):
 
     assert await outcome(bench, function) == (None, -100)
     assert counts == {"ann": {1}, "nobody": {0}}
+
+
+ADD = "INSERT INTO account (name, balance) VALUES (?, 1)"
+
+
+@pytest.mark.parametrize("sql_function", ["last_insert_rowid", "changes"])
+@pytest.mark.parametrize(
+    ("writers", "reason"),
+    [("function job", "concurrent_statements"), ("job function", None), ("job", None)],
+)
+async def test_asking_about_a_write_is_refused_if_another_thread_has_written_since(
+    bench, sql_function, writers, reason
+):
+    def function(branch):
+        with ThreadPoolExecutor(1) as pool:
+            for writer in writers.split():
+                if writer == "job":
+                    pool.submit(branch.execute, ADD, [writer]).result()
+                else:
+                    branch.execute(ADD, [writer])
+        branch.one(f"SELECT {sql_function}()")
+
+    assert await outcome(bench, function) == (reason, 0)
+
+
+@pytest.mark.parametrize("use", ["next", "fetchone", "fetchall", "get", "execute"])
+async def test_a_block_in_another_thread_keeps_the_rows_of_a_returning_clause(bench, use):
+    results = []
+
+    def function(branch):
+        sql = "UPDATE account SET balance = balance RETURNING name"
+        results.append(USES_OF_A_CURSOR[use](branch.execute(sql)))
+        cursor = branch.execute(sql)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(pay_in_a_savepoint, branch).result()
+        results.append(USES_OF_A_CURSOR[use](cursor))
+
+    assert await outcome(bench, function) == (None, 1)
+    alone, beside_a_thread = results
+    assert beside_a_thread == alone
+
+
+@pytest.mark.parametrize("clause", ["", " RETURNING name"])
+async def test_executemany_may_take_its_rows_from_threads_that_use_the_branch(bench, clause):
+    def function(branch):
+        def rows():
+            for _ in range(3):
+                yield pool.submit(branch.one, "SELECT 1").result(WITHIN_S)
+
+        with ThreadPoolExecutor(1) as pool:
+            branch.execute("SELECT 1").executemany(f"{PAY} AND ?{clause}", rows()).fetchall()
+
+    assert await outcome(bench, function) == (None, 3)
+
+
+async def test_the_log_explains_a_caught_error_that_has_rolled_back_the_transaction(bench, caplog):
+    def function(branch):
+        with suppress(apsw.ConstraintError):
+            branch.execute("INSERT OR ROLLBACK INTO account (name, balance) VALUES ('ann', 1)")
+
+    assert await outcome(bench, function) == ("operation_failed", 0)
+    assert "caught an error that had rolled back the whole transaction" in caplog.text

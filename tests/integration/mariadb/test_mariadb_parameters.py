@@ -1,5 +1,6 @@
 """Parameters and results in an operation are those that PyMySQL gives, in either of the server's escaping modes."""
 
+from concurrent.futures import ThreadPoolExecutor
 from datetime import date, timedelta
 from decimal import Decimal
 from uuid import UUID
@@ -89,6 +90,22 @@ def test_lastrowid_is_0_after_an_ignored_insert_and_a_stale_last_id_is_reported(
 
     assert observed(dsn, observe) == [(7, 7, 0), (0, 7, 0), (0, 7, 1), (0, 7, 2)]
     assert caplog.text.count("ALARM") == 1
+
+
+def test_each_thread_gets_the_ids_of_its_own_inserts(dsn, root):
+    rows(root, "CREATE TABLE line(id int AUTO_INCREMENT PRIMARY KEY)")
+
+    def observe(branch):
+        def ids():
+            return branch.lastrowid, branch.last_id
+
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(branch.execute, "INSERT INTO line VALUES ()").result()
+            before_its_own_insert = ids()
+            branch.execute("INSERT INTO line VALUES ()")
+            return before_its_own_insert, ids(), pool.submit(ids).result()
+
+    assert observed(dsn, observe) == ((1, 1), (2, 2), (1, 1))
 
 
 @pytest.mark.parametrize("scheme", ["mysql+pymysql", "mysql", "mariadb"])
