@@ -17,6 +17,7 @@
     prepared/       the code shared by the databases that have prepared transactions
     enlisted        the base class for a branch that runs on an application's own connection
     sync_enlisted   the same for synchronous code, with the parts that Django and SQLAlchemy need
+    rejected_commits the alarm for an application that catches the error from `commit()` on such a connection
     per_branch      the base class for a custom resource manager, written as a few coroutines
     adapters/       the implementation of that class
     events/         the transactional outbox: publishes events and delivers them to subscribers

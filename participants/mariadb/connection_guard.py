@@ -27,6 +27,7 @@ class ConnectionGuard:
         self._connection, self._error = connection, error
         self.is_rollback_requested = False
         """The application has called `rollback()`. Its work must not commit, even if it has caught the error."""
+        self.is_commit_requested = False
         # mysqlclient, which has no `connect`, does not reconnect by default and has deprecated the argument.
         ping = partial(connection.ping, reconnect=False) if hasattr(connection, "connect") else connection.ping
         send = connection.query
@@ -37,7 +38,7 @@ class ConnectionGuard:
 
         replacements: dict[str, Callable[..., Any]] = {
             "begin": lambda: self._refuse("begin"),
-            "commit": lambda: self._refuse("commit"),
+            "commit": self._commit,
             "rollback": self._rollback,
             "query": query,
             "connect": self._connect,
@@ -58,6 +59,10 @@ class ConnectionGuard:
             f"{method}() is not allowed on an enlisted connection: leave the transaction's block to commit, raise an "
             "exception to abort, or use a savepoint to undo a part of the work",
         )
+
+    def _commit(self) -> NoReturn:
+        self.is_commit_requested = True
+        self._refuse("commit")
 
     def _rollback(self) -> NoReturn:
         self.is_rollback_requested = True

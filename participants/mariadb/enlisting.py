@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol
 from outlast.coordinator.protocol.messages import Gid
 
 from ..enlisted import ALREADY_RECORDED
+from ..rejected_commits import report_rejected_commit
 from . import deadline
 from .connection_guard import ConnectionGuard
 from .flavor import NOT_DETACHING, SERVER, flavor_of, require_supported
@@ -192,6 +193,8 @@ class XaBranch:
                 "MyISAM table, so that change stays whatever the outcome: run ALTER TABLE ... ENGINE = InnoDB, or "
                 "change the table outside the transaction"
             )
+        if self._guard.is_commit_requested:
+            report_rejected_commit(self._gid, self._branch)
         await self._rows(f"XA END {self._xid.sql}")
         await self._rows(f"XA PREPARE {self._xid.sql}")
         self.is_prepared = True

@@ -23,12 +23,13 @@ class ConnectionGuard:
 
     is_rollback_requested = False
     """A `rollback()` was rejected, so the branch has work that must not commit."""
+    is_commit_requested = False
 
     @contextmanager
     def watching(self, connection: Any) -> Iterator[None]:
         """Guards `connection` within the block."""
         replacements = {
-            "commit": partial(_explained, connection.commit),
+            "commit": partial(self._commit, connection.commit),
             "rollback": partial(self._roll_back, connection, connection.rollback),
         }
         own = {name: method for name, method in vars(connection).items() if name in replacements}
@@ -39,6 +40,10 @@ class ConnectionGuard:
             for name in replacements:
                 vars(connection).pop(name, None)
             vars(connection).update(own)
+
+    def _commit(self, commit: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        self.is_commit_requested = True
+        return _explained(commit, *arguments, **options)
 
     def _roll_back(self, connection: Any, rollback: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         try:

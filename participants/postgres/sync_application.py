@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
+from ..rejected_commits import report_rejected_commit
 from ..sync_enlisted import OnDjango, OnSession, SyncEnlisted
 from .cancellation import Cancellation
 from .connection_guard import ConnectionGuard
@@ -32,7 +33,7 @@ class SyncPostgres(SyncEnlisted):
 
     def begin(self, gid: str, branch: str, left_s: float) -> Any:
         """Opens the branch's transaction, and names the session after the branch."""
-        self._name = session_name(gid, branch)
+        self._key, self._name = (gid, branch), session_name(gid, branch)
         marker = marker_statement(gid, branch, schema=self._schema)
         self._last = f"{marker}; PREPARE TRANSACTION '{transaction_name(gid, branch)}'"
         self._driver = self._connect()
@@ -64,6 +65,8 @@ class SyncPostgres(SyncEnlisted):
                 "the branch's transaction was ended within its block, or a statement in it failed: to continue after "
                 "an error, use a savepoint (`atomic` in Django)"
             )
+        if self._guard.is_commit_requested:
+            report_rejected_commit(*self._key)
         try:
             with self._cancellation.allowed():
                 self._execute(f"{self._last}; BEGIN" if self._always_commits else self._last)
@@ -173,5 +176,6 @@ class SessionBranch(OnSession, SyncPostgres):
 
     _WHY_IN_TRANSACTION = (
         "probably because an event listener of the engine has run SQL. Move that SQL to the session's `after_begin`"
-        " event, or commit at the end of a `connect` listener"
+        " event, or commit at the end of a `connect` listener. Replace a listener that tests the connection with"
+        " pool_pre_ping=True"
     )

@@ -222,6 +222,16 @@ def test_a_swallowed_rollback_aborts(bank, source, errors):
     assert_only_the_next_transaction_commits(bank, source)
 
 
+@pytest.mark.parametrize("calls_commit", [False, True])
+def test_a_swallowed_commit_raises_an_alarm(bank, source, errors, caplog, calls_commit):
+    with bank.enlisted(source()) as given:
+        run(given, TAKE.format("ann"))
+        if calls_commit:
+            with pytest.raises(errors):
+                driver_of(given).commit()
+    assert ("called commit() on the enlisted connection" in caplog.text) is calls_commit
+
+
 @pytest.mark.parametrize("statement", ["CALL withdraw(60)", "ROLLBACK"])
 def test_a_rollback_statement_aborts_even_if_its_error_is_ignored(bank, source, errors, statement):
     with pytest.raises(TransactionAborted, match="tried to run ROLLBACK"), bank.enlisted(source()) as given:

@@ -838,6 +838,20 @@ async def test_a_second_session_on_the_enlisted_connection_is_reported(shop: Sho
     assert "a second session is using the connection of an enlisted session" in caplog.text
 
 
+@pytest.mark.parametrize("calls_commit", [False, True])
+async def test_work_that_commits_after_psycopg_has_rejected_its_commit_raises_an_alarm(shop, caplog, calls_commit):
+    def view():
+        with psycopg.connect(shop.dsn) as own, shop.client.transaction() as tx, tx.enlist("shop", own) as enlisted:
+            enlisted.execute("UPDATE stock SET available = 9")
+            if calls_commit:
+                with pytest.raises(psycopg.ProgrammingError):
+                    enlisted.commit()
+        assert shop.tea == 9
+
+    await in_thread(view)
+    assert ("called commit() on the enlisted connection" in caplog.text) is calls_commit
+
+
 async def test_work_does_not_commit_after_psycopg_has_rejected_its_rollback(shop: Shop) -> None:
     def view(pool: ConnectionPool) -> None:
         aborted = pytest.raises(TransactionAborted, match=r"rollback\(\) was called")
