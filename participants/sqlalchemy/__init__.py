@@ -14,6 +14,7 @@ operations      provides `branch.session()`, a session in the transaction of an 
 sync_sessions   provides that session to plain functions
 like_psycopg    makes it give the same results as psycopg on PostgreSQL
 on_sqlite       provides it on SQLite
+sqlite_listeners lets the application's listeners for all engines run there
 sqlite_locks    makes `with_for_update` lock rows there
 branch_session  is the class of that session
 session_block   maps the transactions of that session to savepoints of the branch

@@ -14,12 +14,12 @@ from sqlalchemy import Connection, Engine
 
 _log = logging.getLogger(__name__)
 
-_ENGINE_EVENTS: Final = ("engine_connect", "begin", "before_execute", "before_cursor_execute")
+_ENGINE_EVENTS: Final = ("engine_connect", "begin", "before_execute", "before_cursor_execute", "after_execute")
 _POOL_EVENTS: Final = ("connect", "checkout")
 _DATABASE_ARGUMENTS: Final = ("database", "dbname", "db")
 _SETTING_ARGUMENTS: Final = ("options", "server_settings", "init_command")
-_TENANT_SETTING: Final = re.compile(r"search_path|role\b|\buse\s|(?<!@)@\w|\w\.\w+(?:':|=)", re.IGNORECASE)
-"""Matches the choice of a schema or role, or a custom variable such as `app.tenant` or `@tenant`."""
+_TENANT_SETTING: Final = re.compile(r"search_path|time_?zone|role\b|\buse\s|(?<!@)@\w|\w\.\w+(?:':|=)", re.IGNORECASE)
+"""Matches the choice of a schema, role or time zone, or a custom variable such as `app.tenant` or `@tenant`."""
 _HARMLESS_PACKAGES: Final = frozenset(
     {"outlast", "sqlalchemy", "flask_sqlalchemy", "opentelemetry", "sentry_sdk", "ddtrace"}
 )
@@ -90,22 +90,23 @@ def _report_other_database(engine: Engine, connection: Connection) -> None:
 
 
 def _setup_of(engine: Engine) -> Iterator[str]:
-    for events, names in (
-        (engine.dispatch, _ENGINE_EVENTS),
-        (engine.pool.dispatch, _POOL_EVENTS),
-        (engine.dialect.dispatch, ("do_connect",)),
-    ):
-        yield from _listeners_of(events, *names)
+    # Listeners on the classes `Engine` and `Pool` also apply to the branch's own engine.
+    yield from _listeners_of(engine.dispatch, *_ENGINE_EVENTS, only_own=True)
+    yield from _listeners_of(engine.pool.dispatch, *_POOL_EVENTS, only_own=True)
+    yield from _listeners_of(engine.dialect.dispatch, "do_connect")
     arguments = _connection_arguments(engine)
     for name in _SETTING_ARGUMENTS:
         if _TENANT_SETTING.search(str(arguments.get(name, ""))):
             yield f"its connection argument {name!r}"
 
 
-def _listeners_of(events: Any, *names: str) -> Iterator[str]:
-    """Describes the application's own listeners for these events."""
+def _listeners_of(events: Any, *names: str, only_own: bool = False) -> Iterator[str]:
+    """Describes the application's listeners for these events. only_own: omits those that the whole class has."""
     for name in names:
-        for registered in getattr(events, name):
+        listeners = getattr(events, name)
+        for registered in listeners:
+            if only_own and registered in listeners.parent_listeners:
+                continue
             listener = _unwrapped(registered)
             if str(getattr(listener, "__module__", "")).partition(".")[0] not in _HARMLESS_PACKAGES:
                 yield f"its {name} listener {getattr(listener, '__name__', type(listener).__name__)}"

@@ -1,12 +1,12 @@
 """Implements `branch.session()` on SQLite, with SQLAlchemy's dialect for the `sqlite3` module."""
 
 import logging
-import re
+import sqlite3
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Connection, Engine, create_engine
 from sqlalchemy.orm import Session
@@ -15,6 +15,7 @@ from sqlalchemy.pool import NullPool
 from outlast.coordinator.client.coroutines import run_now
 
 from .session_block import NESTED, SessionBlock
+from .sqlite_listeners import BEGIN, execute_setup
 from .sqlite_locks import LockingCompiler
 from .sync_sessions import session_in
 
@@ -22,23 +23,6 @@ if TYPE_CHECKING:
     from ..sqlite.branch import SqliteBranch
 
 _log = logging.getLogger(__name__)
-
-_PRAGMA: Final = re.compile(r"\s*PRAGMA\s+(?:main\.)?(\w+)\s*[=(][^;]*[\s;]*", re.IGNORECASE)
-_HARMLESS_PRAGMAS: Final = frozenset(
-    (
-        "busy_timeout",
-        "cache_size",
-        "foreign_keys",
-        "journal_mode",
-        "journal_size_limit",
-        "mmap_size",
-        "recursive_triggers",
-        "synchronous",
-        "temp_store",
-        "wal_autocheckpoint",
-    )
-)
-"""The participant chooses these itself, or they only affect performance."""
 
 _lent: ContextVar[_Connection] = ContextVar("outlast_lent")
 """The object that the engine receives when it opens a connection."""
@@ -105,24 +89,10 @@ def _warn_of_write_skew() -> None:
 
 def _execute(cursor: Any, sql: str, parameters: Any, context: Any = None) -> None:
     if (nested := NESTED.fullmatch(sql)) is None:
-        cursor.execute(sql, parameters)
+        cursor.execute("" if BEGIN.fullmatch(sql) else sql, parameters)
     else:
         block = context.root_connection.connection.block
         block.wait(block.run_nested(nested[1], nested[2]))
-
-
-def _execute_setup(execute: Callable[..., Any], sql: str, parameters: Any = ()) -> Any:
-    """Skips a listener's PRAGMA, such as `foreign_keys=ON`, because an operation cannot change settings."""
-    if (pragma := _PRAGMA.fullmatch(sql)) is None:
-        return execute(sql, parameters)
-    if pragma[1].lower() not in _HARMLESS_PRAGMAS:
-        _warn_of_skipped_pragma(sql.strip())
-    return execute("")
-
-
-@cache
-def _warn_of_skipped_pragma(sql: str) -> None:
-    _log.warning("branch.session() has skipped a connect listener's %r: the participant's settings are fixed", sql)
 
 
 class _Connection:
@@ -135,14 +105,29 @@ class _Connection:
         self.autocommit, self.isolation_level = False, ""
         """Listeners change these attributes of `sqlite3` around a PRAGMA. They have no effect here."""
 
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """Listeners often do nothing unless `isinstance(connection, sqlite3.Connection)`."""
+        return sqlite3.Connection
+
     def cursor(self) -> Any:
         cursor = self._connection.cursor()
         if self.is_connecting:
-            cursor.execute = partial(_execute_setup, cursor.execute)
+            cursor.execute = partial(execute_setup, cursor.execute)
         return cursor
 
     def execute(self, sql: str, parameters: Any = ()) -> Any:
         return self.cursor().execute(sql, parameters)
+
+    def executescript(self, script: str) -> None:
+        """For the pragmas of a listener."""
+        statement = ""
+        for part in script.split(";"):
+            statement += f"{part};"
+            if sqlite3.complete_statement(statement):
+                self.execute(statement)
+                statement = ""
+        self.execute(statement)
 
     def create_function(self, name: str, count: int, function: Callable[..., Any], **options: Any) -> None:
         if name != "floor":  # built into this SQLite, and the dialect's version would change it for other operations

@@ -14,8 +14,11 @@ from sqlalchemy.util import await_only
 
 from ..calls.rollbacks import RollbackGuard
 
-NESTED: Final = re.compile(r"((?:RELEASE |ROLLBACK TO )?SAVEPOINT) (sa_savepoint_\d+)")
-"""The statements that SQLAlchemy sends for `begin_nested()`."""
+_COMMENTS: Final = r"(?>\s+|/\*.*?\*/|--[^\n]*)*+"
+NESTED: Final = re.compile(
+    rf"{_COMMENTS}((?:RELEASE |ROLLBACK TO )?SAVEPOINT) (sa_savepoint_\d+){_COMMENTS}", re.DOTALL
+)
+"""The statements that SQLAlchemy sends for `begin_nested()`, to which a tracer may have added comments."""
 
 LOST_BY_CLOSE: Final = (
     "closed a session, which discarded the block's uncommitted work: leave the closing to branch.session(), or"

@@ -1,5 +1,6 @@
 """An application's own sessionmaker, and its habit of closing sessions, lose no work in `branch.session()`."""
 
+import sqlite3
 from contextlib import closing, suppress
 from functools import partial
 
@@ -10,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from outlast import Refuse
-from outlast.participants.sqlalchemy import on_sqlite
+from outlast.participants.sqlalchemy import on_sqlite, sqlite_listeners
 from tests.support.accounts import Account
 from tests.support.any_bench import bench, mariadb_bench, on, postgres_bench, sqlite_bench
 from tests.support.roles import PAY, run_as
@@ -606,12 +607,13 @@ def sets_a_pragma_on_a_cursor(connection, _record):
 
 def sets_pragmas_on_the_connection(connection, _record):
     connection.isolation_level = None
-    connection.execute("pragma journal_mode = WAL;").fetchone()
-    connection.execute("PRAGMA busy_timeout(5000)")
+    assert connection.execute("pragma journal_mode = WAL;").fetchone() == ("wal",)
+    connection.executescript("PRAGMA busy_timeout(5000); PRAGMA synchronous = NORMAL;")
 
 
 def changes_how_like_compares(connection, _record):
-    connection.execute("PRAGMA case_sensitive_like = ON")
+    if isinstance(connection, sqlite3.Connection):
+        connection.execute("PRAGMA case_sensitive_like = ON")
 
 
 @on("sqlite")
@@ -620,7 +622,7 @@ def changes_how_like_compares(connection, _record):
     [(sets_a_pragma_on_a_cursor, 0), (sets_pragmas_on_the_connection, 0), (changes_how_like_compares, 1)],
 )
 async def test_a_listener_for_all_engines_may_set_pragmas(bench, caplog, listener, warnings):
-    on_sqlite._warn_of_skipped_pragma.cache_clear()
+    sqlite_listeners._warn_of_skipped_pragma.cache_clear()
 
     def work(branch):
         for _ in range(2):
@@ -633,6 +635,40 @@ async def test_a_listener_for_all_engines_may_set_pragmas(bench, caplog, listene
     finally:
         event.remove(Engine, "connect", listener)
     assert caplog.text.count("has skipped a connect listener's") == warnings
+
+
+def begins_explicitly(connection):
+    connection.exec_driver_sql("BEGIN IMMEDIATE")
+
+
+def adds_a_comment(_connection, _cursor, statement, parameters, *_details):
+    return f"{statement} /* route='pay' */", parameters
+
+
+@pytest.mark.parametrize(
+    ("bench", "name", "listener", "options"),
+    [
+        ("sqlite", "begin", begins_explicitly, {}),
+        ("sqlite", "before_cursor_execute", adds_a_comment, {"retval": True}),
+        ("postgres", "before_cursor_execute", adds_a_comment, {"retval": True}),
+    ],
+    indirect=["bench"],
+)
+async def test_nested_transactions_work_under_a_listener_for_all_engines(bench, name, listener, options):
+    def work(branch):
+        with branch.session() as session:
+            with session.begin_nested():
+                pay(session)
+            with suppress(KeyError), session.begin_nested():
+                session.execute(text(PAY))
+                branch.publish("paid", "ann", {})
+                raise KeyError
+
+    event.listen(Engine, name, listener, **options)
+    try:
+        assert await committed(bench, work) == (1, 0)
+    finally:
+        event.remove(Engine, name, listener)
 
 
 @on("sqlite")

@@ -1,7 +1,7 @@
 """Applications that select a tenant on PostgreSQL get the same tenant in a branch, or a warning."""
 
 import pytest
-from sqlalchemy import Column, Integer, MetaData, Table, event, func, text
+from sqlalchemy import Column, Engine, Integer, MetaData, Table, event, func, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
 from outlast import TransactionAborted
@@ -202,6 +202,26 @@ async def test_an_operation_reports_the_engine_setup_that_it_skips(bench, caplog
     warnings = [message for message in caplog.messages if "does not use the sessionmaker's engine" in message]
     subject = "argument 'server_settings'" if arguments else f"{setup} listener select_tenant"
     assert [subject in warning for warning in warnings] == ([True] if setup else [])
+
+
+@pytest.mark.parametrize("name", ["before_cursor_execute", "connect"])
+async def test_a_listener_for_all_engines_runs_and_is_not_reported(bench, caplog, name):
+    calls = []
+
+    def count_calls(*_):
+        calls.append(name)
+
+    async def pay(branch):
+        async with branch.session(async_sessionmaker(create_async_engine(address_of(bench.dsn)))) as session:
+            await session.execute(text(PAY))
+
+    event.listen(Engine, name, count_calls)
+    try:
+        assert await run_as(bench, ROLES[0], pay) is None
+    finally:
+        event.remove(Engine, name, count_calls)
+    assert calls
+    assert "does not use the sessionmaker's engine" not in caplog.text
 
 
 @pytest.mark.parametrize(("lock", "warns"), [("pg_advisory_lock", True), ("pg_advisory_xact_lock", False)])
