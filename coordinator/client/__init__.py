@@ -14,6 +14,7 @@ sync_transaction   application-managed transactions for `SyncClient`
 prepare_watchdog   cancels a synchronous branch that is still preparing at the deadline
 unentered          detects a call of `enlist` without `with`
 discarded_calls    detects a typed call that is built but never submitted
+ignored_aborts     warns of an abort whose result the application discards
 ignored_results    recognizes a call that stands alone as a statement
 failed_views       reports a block in middleware that commits although the view has failed
 early_responses    reports a block that is still open when FastAPI responds

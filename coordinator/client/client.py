@@ -26,6 +26,7 @@ event loop.
 import logging
 import os
 import random
+import sys
 import uuid
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
@@ -56,6 +57,8 @@ from .errors import (
     Overloaded,
     Unavailable,
 )
+from .ignored_aborts import report_ignored_abort
+from .ignored_results import discards_awaited_result
 from .nodes import Nodes
 from .results import (
     Address,
@@ -230,6 +233,8 @@ class Client:
                 break
             txn = later
         if not or_raise:
+            if txn.aborted and (caller := sys._getframe().f_back) and discards_awaited_result(caller):  # noqa: SLF001
+                report_ignored_abort(txn, caller)
             return txn
         if txn.decision is None:
             raise OutcomeUnknown(

@@ -16,6 +16,7 @@ instance. A fork is detected by the process id, because servers that fork in C, 
 import asyncio
 import logging
 import os
+import sys
 import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
@@ -25,7 +26,10 @@ from types import TracebackType
 from typing import Any, Concatenate, Final, Self
 
 from .client import Client
+from .ignored_aborts import report_ignored_abort
+from .ignored_results import discarding_offset, receiving_frame
 from .loops import loop_beside
+from .results import TransactionResult
 from .retries import Retries
 from .sync_transaction import SyncTransaction, block
 from .transaction import Until
@@ -123,6 +127,19 @@ def _call[**P, T](method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T
         worker = self._working()
         named = {name: _consumed(value) for name, value in kwargs.items()}
         return worker.wait_for(method(worker.client, *map(_consumed, args), **named))
+
+    return call
+
+
+def _reporting_aborts[**P](submit: Callable[P, TransactionResult]) -> Callable[P, TransactionResult]:
+    @wraps(submit)
+    def call(*args: P.args, **kwargs: P.kwargs) -> TransactionResult:
+        txn = submit(*args, **kwargs)
+        if txn.aborted and (frame := sys._getframe().f_back):  # noqa: SLF001  # the documented name
+            caller = receiving_frame(frame)
+            if discarding_offset(caller) is not None:
+                report_ignored_abort(txn, caller)
+        return txn
 
     return call
 
@@ -227,7 +244,7 @@ class SyncClient:
         """Counters of this client's retries in the current process."""
         return self._share.client.retries
 
-    submit = _call(Client.submit)
+    submit = _reporting_aborts(_call(Client.submit))
     get = _call(Client.get)
     list = _each(Client.list)
     abort = _call(Client.abort)
