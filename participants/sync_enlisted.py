@@ -89,11 +89,21 @@ class OnDjango(SyncEnlisted):
 
     def prepare(self) -> None:
         """Sets the hooks aside, which leaving `atomic` would run, and prepares."""
-        self._source.validate_no_broken_transaction()
+        self._require_no_rollback_mark()
         self._hooks, self._source.run_on_commit = self._source.run_on_commit, []
         super().prepare()
         # In Django's format: the open savepoints, the function, and whether it is robust.
         self._hooks = [*((set(), each, False) for each in self._caches.invalidations), *self._hooks]
+
+    def _require_no_rollback_mark(self) -> None:
+        from django.db.transaction import TransactionManagementError
+
+        if self._source.needs_rollback:
+            raise TransactionManagementError(
+                f"Django has marked the transaction of {self._source.alias!r} for rollback, because the block called "
+                "set_rollback(True), closed the connection, or caught an error outside an inner `atomic` block. To "
+                "roll back on purpose, raise an exception, and catch it outside the block"
+            ) from self._source.rollback_exc
 
     def complete(self) -> None:
         """Lets Django run the hooks. As usual, one that fails and is not robust cancels this database's later ones."""

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
@@ -15,6 +15,9 @@ from outlast.coordinator.client.sync import SyncClient
 from outlast.coordinator.client.sync_transaction import SyncTransaction
 from outlast.participants.calls.write_recognition import is_write
 from outlast.participants.django.config import ClusterConfig, cluster_config, service_configs, service_on
+
+if TYPE_CHECKING:
+    from contextlib import _GeneratorContextManager
 
 _replacements: list[SyncClient] = []
 """The client of the running test's cluster, if there is one."""
@@ -104,14 +107,19 @@ def replaced_client(url: str) -> Iterator[SyncClient]:
             _replacements.remove(replacement)
 
 
-@contextmanager
-def atomic(*aliases: str, **options: Any) -> Iterator[SyncTransaction]:
+def atomic(*aliases: str, **options: Any) -> "_GeneratorContextManager[SyncTransaction]":
     """Like `transaction.atomic`, for several databases: the block's changes commit in all of them, or in none.
 
     options: the arguments of `SyncClient.transaction`, such as `timeout_s`.
     """
+    # Checked at once, because a bare `@atomic` would otherwise replace the function with one that does nothing.
     if not aliases or not all(isinstance(alias, str) for alias in aliases):
         raise TypeError("atomic needs the aliases of the databases, as in atomic('default', 'billing')")
+    return _atomic(aliases, options)
+
+
+@contextmanager
+def _atomic(aliases: Sequence[str], options: dict[str, Any]) -> Iterator[SyncTransaction]:
     configs = {alias: service_on(alias) for alias in aliases}
     for alias in configs:
         if connections[alias].vendor == "sqlite":

@@ -11,6 +11,7 @@ rejects all further work. Any other failed statement leaves the earlier ones in 
 The methods are coroutines that wait only through their `Link`, so a synchronous driver runs them without an event loop.
 """
 
+import logging
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, Protocol
@@ -26,6 +27,14 @@ from .ignored_rollbacks import IGNORED_ROLLBACK, RollbackCounter, may_affect_rol
 from .locking_reads import LockingReadWatch
 from .names import marker_insert, text, xid_of
 from .restarts import Older
+
+_log = logging.getLogger(__name__)
+
+_NAMED_LOCKS_RELEASED: Final = (
+    "ALARM: branch %s of %s has released the named locks (GET_LOCK) of its connection, because MariaDB needs the"
+    " connection closed. Other sessions can take those locks now, before the transaction commits. Hold a named lock on"
+    " a separate connection, or lock a row with FOR UPDATE instead"
+)
 
 IN_TRANSACTION: Final = (
     "the connection is already in a transaction, as it is after any query unless autocommit is on: commit before you "
@@ -273,7 +282,11 @@ class XaBranch:
                 "the branch's connection was closed before the transaction's block ended, or was lost after an error "
                 "such as a deadlock"
             )
-        ((database, number),) = await self._rows("SELECT DATABASE(), CONNECTION_ID()")
+        # Where the connection is about to be closed, its named locks are lost anyway. Only this function counts them.
+        release = "0" if self._flavor.detaches else "RELEASE_ALL_LOCKS()"
+        ((database, number, released),) = await self._rows(f"SELECT DATABASE(), CONNECTION_ID(), {release}")
+        if int(released):
+            _log.error(_NAMED_LOCKS_RELEASED, self._branch, self._gid)
         if int(number) != self._session[1]:
             raise self._lost("the branch's connection was replaced by a new one")
         if database != self._session[0]:

@@ -10,6 +10,7 @@ session would silently lack whatever the application has set in the old one.
 import logging
 import time
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from typing import Any, Final, NoReturn
 
 from outlast.coordinator.client.coroutines import run_now
@@ -79,6 +80,10 @@ class DjangoBranch(OnDjango, SyncMariaDb):
 
     def _disconnect(self) -> None:
         self._source.close()
+        # A cursor from before the block, such as that of `QuerySet.iterator()`, still has its rows. When it is closed,
+        # mysqlclient looks for further results, and would raise an error although the transaction has committed.
+        self._driver.next_result = lambda: -1
+        self._driver.query = partial(_reject_old_cursor, self._driver.OperationalError)
 
     def _run(self, statements: Coroutine[Any, Any, None]) -> None:
         with self._source.wrap_database_errors:
@@ -126,6 +131,10 @@ class _SyncLink:
 
     def found_irreversible(self, message: str) -> NoReturn:
         raise self.errors.NotSupportedError(_NOT_ROLLED_BACK, message)
+
+
+def _reject_old_cursor(error: Callable[[int, str], Exception], *_arguments: object) -> NoReturn:
+    raise error(_SERVER_GONE, "Outlast closed this cursor's connection when a branch ended: create a new cursor")
 
 
 def _explain_closing(connection: Any, *, is_prepared: bool) -> None:

@@ -17,7 +17,7 @@ from django.test import TestCase, TransactionTestCase
 
 from billing.models import Account, Payment
 from billing.services import charge
-from outlast import Saga
+from outlast import Saga, TransactionAborted
 from outlast.django import Service, atomic, client, publish
 from outlast.django.testing import local_cluster, rehearse, trial
 from outlast.participants.django.config import cluster_config, service_configs
@@ -156,6 +156,34 @@ def test_atomic_commits_in_both_databases_or_in_neither(outlast_cluster, booking
     assert state() == (5, 0, 0)
     pay(fails=False)
     assert state() == (4, 1, 1)
+
+
+def test_atomic_without_parentheses_is_rejected_at_once():
+    with pytest.raises(TypeError, match="needs the aliases"):
+        atomic(lambda: None)
+
+
+if not ON_SQLITE:
+
+    def test_atomic_decorates_a_function_for_every_row_of_an_iterator(outlast_cluster, booking):
+        @atomic("default", "billing")
+        def refund(payment):
+            Payment.objects.filter(pk=payment.pk).update(cents=0)
+
+        Payment.objects.bulk_create(Payment(order=order, cents=1) for order in ("a1", "a2"))
+        for payment in Payment.objects.iterator():
+            refund(payment)
+        assert [each.cents for each in Payment.objects.all()] == [0, 0]
+
+    def test_atomic_explains_a_block_that_is_marked_for_rollback(outlast_cluster, booking):
+        @atomic("default", "billing")
+        def dry_run():
+            Payment.objects.create(order="a1", cents=1)
+            transaction.set_rollback(True)
+
+        with pytest.raises(TransactionAborted, match=r"set_rollback\(True\)"):
+            dry_run()
+        assert not Payment.objects.exists()
 
 
 if connection.vendor == "postgresql":

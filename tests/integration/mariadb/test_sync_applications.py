@@ -222,6 +222,13 @@ def test_a_swallowed_rollback_aborts(bank, source, errors):
     assert_only_the_next_transaction_commits(bank, source)
 
 
+def test_losing_a_named_lock_raises_an_alarm(bank, source, caplog):
+    with bank.enlisted(source()) as given:
+        run(given, "DO GET_LOCK(CONCAT('import_', CONNECTION_ID()), 0)")
+        run(given, TAKE.format("ann"))
+    assert ("has released the named locks" in caplog.text) is (bank.server.kind == "mariadb")
+
+
 @pytest.mark.parametrize("calls_commit", [False, True])
 def test_a_swallowed_commit_raises_an_alarm(bank, source, errors, caplog, calls_commit):
     with bank.enlisted(source()) as given:
