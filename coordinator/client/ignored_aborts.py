@@ -16,6 +16,8 @@ _reported: Final[set[tuple[str, int]]] = set()
 
 def report_ignored_abort(txn: TransactionResult, caller: FrameType) -> None:
     """Call this if `caller` is about to discard the aborted `txn`. Logs once for each line of the application."""
+    if not {"map", "starmap"}.isdisjoint(caller.f_code.co_names):
+        return  # in `results.extend(map(buy, items))`, the caller discards only the result of `extend`
     site = caller.f_code.co_filename, caller.f_lineno
     if site not in _reported:
         _reported.add(site)

@@ -128,6 +128,10 @@ class RollbackGuard:
             loss = _LOST_BY_GENERATOR.format(name=self._name)
             call.history.add(Writes(call.history.position, running_blocks(call), is_certain, loss))
 
+    def began_by(self, position: int) -> bool:
+        """Whether the block had begun when the history was at `position`."""
+        return self._first_position <= position
+
     def mark(self) -> int:
         """Returns a position that separates the writes so far from all later ones."""
         call = call_of(self._branch)

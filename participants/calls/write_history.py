@@ -27,11 +27,6 @@ class Block:
     workers: WeakSet[AnyTask] = field(default_factory=WeakSet)
     is_idle: WeakMethod[Callable[[], bool]] | None = None
 
-    def has_just_committed(self) -> bool:
-        """Whether an event that is published now probably reports what the block's session has committed."""
-        is_idle = None if self.is_left or self.is_idle is None else self.is_idle()
-        return is_idle is not None and is_idle()
-
     def enter(self) -> None:
         """From now on, the writes of the running code and of the tasks that it creates belong to this block."""
         blocks = entered_blocks.get()
@@ -43,6 +38,14 @@ type Blocks = tuple[Block, ...]
 
 entered_blocks: Final[ContextVar[Blocks]] = ContextVar("outlast_entered_blocks", default=())
 """The blocks around the running code. A task inherits those in which it was created."""
+
+
+def has_just_committed(blocks: Blocks) -> bool:
+    """Whether an event that is published in `blocks` probably reports what the innermost session has committed."""
+    for block in reversed(blocks):
+        if not block.is_left and block.is_idle is not None and (is_idle := block.is_idle()) is not None:
+            return is_idle()
+    return False
 
 
 @dataclass(slots=True, eq=False)

@@ -9,7 +9,7 @@ from .generator_exit import Cleanup, running_cleanup
 from .pool_jobs import current_job
 from .running import RunningCall, call_of, current_call
 from .task_tree import AnyTask
-from .write_history import Blocks, Writes, entered_blocks
+from .write_history import Blocks, Writes, entered_blocks, has_just_committed
 from .write_recognition import Effect, effect_of, effect_with_result
 
 
@@ -62,7 +62,7 @@ def note_write(branch: object, *, is_certain: bool = True, is_event: bool = Fals
 
 def _current_writes(call: RunningCall, *, is_certain: bool, is_event: bool = False) -> Writes:
     position, blocks = call.history.position, running_blocks(call)
-    follows_commit = is_event and any(each.has_just_committed() for each in entered_blocks.get())
+    follows_commit = is_event and has_just_committed(entered_blocks.get())
     return Writes(position, blocks, is_certain, is_event=is_event, follows_commit=follows_commit, job=current_job(call))
 
 

@@ -9,9 +9,12 @@ kinds of program apart, so the suspicious pattern is only logged.
 import logging
 import re
 from functools import lru_cache
+from itertools import dropwhile
 from typing import Final, NamedTuple
 
 from ..calls.bridge import served_thread
+from ..calls.pool_jobs import served_job
+from ..calls.write_history import Job
 
 _log = logging.getLogger(__name__)
 
@@ -23,10 +26,11 @@ _SKIPS_DUPLICATES: Final = re.compile(r"\bIGNORE\b|\bON\s+DUPLICATE\s+KEY\b", re
 
 
 class ThreadIds(NamedTuple):
-    """What `last_id` and `lastrowid` would be if a thread had the connection to itself."""
+    """What `last_id` and `lastrowid` would be if a thread had the connection to itself. job: made the insert."""
 
     last_id: int = 0
     lastrowid: int = 0
+    job: Job | None = None
 
 
 class InsertIds:
@@ -40,6 +44,7 @@ class InsertIds:
     def __init__(self) -> None:
         self._last = self.lastrowid = 0
         self._by_thread: dict[int | None, ThreadIds] = {}
+        """In the order of each thread's latest insert."""
         self._generating: set[str] = set()
         """The statements that have generated IDs. They are parsed only after a skipped duplicate."""
         self._skipped: str | None = None
@@ -48,10 +53,9 @@ class InsertIds:
     def note(self, sql: str, *, inserts: bool, changed: int, generated: int) -> None:
         """Records the outcome of a statement."""
         if generated or inserts:
-            earlier = self._by_thread.get(thread := served_thread.get(), ThreadIds(self._last))
-            self._by_thread[thread] = ThreadIds(
-                generated or earlier.last_id, generated if inserts else earlier.lastrowid
-            )
+            earlier = self._by_thread.pop(thread := served_thread.get(), ThreadIds(self._last))
+            lastrowid = generated if inserts else earlier.lastrowid
+            self._by_thread[thread] = ThreadIds(generated or earlier.last_id, lastrowid, served_job.get())
         self._last = generated or self._last
         if not inserts:
             return
@@ -61,9 +65,10 @@ class InsertIds:
         is_stale = self._last and not generated and not changed and _SKIPS_DUPLICATES.search(sql)
         self._skipped = sql if is_stale else None
 
-    def of_thread(self, thread: int | None) -> ThreadIds | None:
-        """The IDs of a thread that has inserted rows, if another thread has too."""
-        return self._by_thread.get(thread) if len(self._by_thread) > 1 else None
+    def since_own_insert(self, thread: int | None) -> list[ThreadIds]:
+        """The IDs of `thread`, followed by those of the threads that have inserted later. Empty if it has none."""
+        entries = dropwhile(lambda entry: entry[0] != thread, self._by_thread.copy().items())
+        return [ids for _, ids in entries]
 
     @property
     def last(self) -> int:

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, overload
 
+from ..calls.pool_jobs import current_job
 from ..calls.sync_branch import SyncBranch
 from .insert_ids import ThreadIds
 
@@ -29,7 +30,20 @@ class SyncMariaDbBranch(SyncBranch["MariaDbBranch"]):
         return latest if (own := self._own_ids()) is None else own.lastrowid
 
     def _own_ids(self) -> ThreadIds | None:
-        return self.async_branch.insert_ids.of_thread(self._bridge.calling_thread)
+        """The caller's own IDs, if another thread has inserted since. Raises `Refuse` if either could be meant."""
+        call, thread = self._bridge.call, self._bridge.calling_thread
+        inserts = self.async_branch.insert_ids.since_own_insert(thread)
+        if len(inserts) < 2:
+            return None
+        own, *later = inserts
+        job = current_job(call)
+        if thread is None or any(each.job and each.job.submitted_by(job) is not None for each in later):
+            raise call.fail(
+                "concurrent_statements",
+                "read a generated ID after both it and one of its threads had inserted a row: read the ID in the"
+                " thread that runs the INSERT, before you start other work",
+            )
+        return own
 
     def execute(self, sql: str, parameters: "Parameters" = ()) -> int:
         """Runs one statement and returns the number of rows that it changed. Raises the driver's errors."""

@@ -24,7 +24,9 @@ _HARMLESS_PACKAGES: Final = frozenset(
     {"outlast", "sqlalchemy", "flask_sqlalchemy", "opentelemetry", "sentry_sdk", "ddtrace"}
 )
 
-_POSTGRESQL_ADVICE: Final = "To select a tenant, role or schema, use an after_begin listener on the sessionmaker"
+_POSTGRESQL_ADVICE: Final = (
+    "To select a tenant, role, schema or time zone, use an after_begin listener on the sessionmaker"
+)
 _MYSQL_ADVICE: Final = (
     "To select a tenant's database, set schema_translate_map on the engine. To set a variable, run "
     "SELECT value INTO @name in an after_begin listener on the sessionmaker"
@@ -49,6 +51,14 @@ def report_skipped_setup(bind: Any, connection: Connection) -> None:
             "branch.session() does not use the sessionmaker's engine, and therefore ignores %s. %s",
             " and ".join(skipped),
             _POSTGRESQL_ADVICE if engine.dialect.name == "postgresql" else _MYSQL_ADVICE,
+        )
+    if shared := sorted(set(_listeners_of(engine.pool.dispatch, *_POOL_EVENTS)) - _reported):
+        _reported.update(shared)
+        _log.warning(
+            "for the sessionmaker's engine, branch.session() runs %s, but only with a stand-in for the driver's "
+            "connection. A listener that checks the connection's class may therefore do nothing. See Listeners for all "
+            "engines in `outlast help SQLALCHEMY`",
+            " and ".join(shared),
         )
     _report_other_database(engine, connection)
 

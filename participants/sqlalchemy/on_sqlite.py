@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from sqlalchemy import Connection, Engine, create_engine
 from sqlalchemy.orm import Session
@@ -110,10 +110,16 @@ class _Connection:
         """Listeners often do nothing unless `isinstance(connection, sqlite3.Connection)`."""
         return sqlite3.Connection
 
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"the SQLite connection of branch.session() has no {name}. If an event listener on the class Engine or Pool"
+            " needs it, register that listener on your own engine instead, where Outlast does not run it"
+        )
+
     def cursor(self) -> Any:
         cursor = self._connection.cursor()
-        if self.is_connecting:
-            cursor.execute = partial(execute_setup, cursor.execute)
+        if self.is_connecting or self.block.is_closed:
+            cursor.execute, cursor.executescript = partial(execute_setup, cursor.execute), self.executescript
         return cursor
 
     def execute(self, sql: str, parameters: Any = ()) -> Any:

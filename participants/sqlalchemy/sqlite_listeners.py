@@ -14,7 +14,7 @@ _log = logging.getLogger(__name__)
 
 BEGIN: Final = re.compile(r"\s*BEGIN(?:\s+(?:DEFERRED|IMMEDIATE|EXCLUSIVE))?(?:\s+TRANSACTION)?[\s;]*", re.IGNORECASE)
 
-_PRAGMA: Final = re.compile(r"\s*PRAGMA\s+(?:main\.)?(\w+)\s*[=(][^;]*[\s;]*", re.IGNORECASE)
+_PRAGMA: Final = re.compile(r"\s*PRAGMA\s+(?:main\.)?(\w+)\s*(?:[=(][^;]*)?[\s;]*", re.IGNORECASE)
 _HARMLESS_PRAGMAS: Final = frozenset(
     (
         "busy_timeout",
@@ -23,6 +23,7 @@ _HARMLESS_PRAGMAS: Final = frozenset(
         "journal_mode",
         "journal_size_limit",
         "mmap_size",
+        "optimize",
         "recursive_triggers",
         "synchronous",
         "temp_store",
@@ -31,14 +32,18 @@ _HARMLESS_PRAGMAS: Final = frozenset(
 )
 """The participant chooses these itself, or they only affect performance."""
 
+_ANSWERS: Final = {"foreign_keys": "SELECT 1", "journal_mode": "SELECT 'wal'"}
+"""Listeners check these settings."""
+
 
 def execute_setup(execute: Callable[..., Any], sql: str, parameters: Any = ()) -> Any:
     """Skips a listener's PRAGMA, such as `foreign_keys=ON`, because an operation cannot change settings."""
     if (pragma := _PRAGMA.fullmatch(sql)) is None:
         return execute(sql, parameters)
-    if pragma[1].lower() not in _HARMLESS_PRAGMAS:
+    name = pragma[1].lower()
+    if name not in _HARMLESS_PRAGMAS:
         _warn_of_skipped_pragma(sql.strip())
-    return execute("SELECT 'wal'" if pragma[1].lower() == "journal_mode" else "")  # this pragma returns a row
+    return execute(_ANSWERS.get(name, ""))
 
 
 @cache

@@ -5,8 +5,8 @@ helper's session subtracts a fee, the outer session still has the old balance in
 The sign of that mistake is that two sessions replace the same old value, although no update between them has restored
 that value. The check runs no SQL, because a query would be slow, and would run the application's listeners.
 
-The sign can mislead, so it normally causes only an alarm. Sessions in different threads are refused, because they race:
-with connections of their own, row locks would have made them take turns.
+The sign can mislead, so it normally causes only an alarm. Sessions that overlap in different threads are refused,
+because they race: with connections of their own, row locks would have made them take turns.
 """
 
 import threading
@@ -48,7 +48,7 @@ def report_overwritten_updates(session: Session, block: SessionBlock) -> None:
             if from_same_value is None or from_same_value.session is session:
                 continue
             column = f"{state.class_.__name__}.{name}"
-            if from_same_value.thread == threading.get_ident():
-                block.wait(block.note_possible_loss(_BY_SESSION.format(column)))
-            else:
+            if from_same_value.thread != threading.get_ident() and block.guard.began_by(from_same_value.position):
                 block.wait(block.note_loss(_BY_THREAD.format(column)))
+            else:
+                block.wait(block.note_possible_loss(_BY_SESSION.format(column)))

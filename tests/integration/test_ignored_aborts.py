@@ -43,6 +43,13 @@ def test_the_sync_client_warns_once_for_each_line_that_discards_an_abort(url, ca
     assert "sold_out" in through_a_helper
 
 
+def test_results_that_are_collected_with_map_are_not_discarded(url, caplog):
+    results = []
+    with SyncClient([url]) as client:
+        results.extend(map(client.submit, [[buy.call(is_in_stock=False)]]))
+    assert (results[0].aborted, warnings(caplog)) == (True, [])
+
+
 async def test_the_async_client_warns_once_for_each_line_that_discards_an_abort(url, caplog):
     async with Client([url]) as client:
         await client.submit([buy.call(is_in_stock=True)])

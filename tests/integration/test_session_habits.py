@@ -608,7 +608,8 @@ def sets_a_pragma_on_a_cursor(connection, _record):
 def sets_pragmas_on_the_connection(connection, _record):
     connection.isolation_level = None
     assert connection.execute("pragma journal_mode = WAL;").fetchone() == ("wal",)
-    connection.executescript("PRAGMA busy_timeout(5000); PRAGMA synchronous = NORMAL;")
+    assert connection.execute("PRAGMA foreign_keys").fetchone() == (1,)
+    connection.cursor().executescript("PRAGMA optimize; PRAGMA busy_timeout(5000); PRAGMA synchronous = NORMAL;")
 
 
 def changes_how_like_compares(connection, _record):
@@ -635,6 +636,34 @@ async def test_a_listener_for_all_engines_may_set_pragmas(bench, caplog, listene
     finally:
         event.remove(Engine, "connect", listener)
     assert caplog.text.count("has skipped a connect listener's") == warnings
+
+
+@on("sqlite")
+async def test_a_listener_that_needs_more_of_sqlite3_is_named_as_the_cause(bench, caplog):
+    def traces(connection, _record):
+        connection.set_trace_callback(print)
+
+    event.listen(Engine, "connect", traces)
+    try:
+        assert await run_as(bench, "operation", pay_in_own_session) == "operation_failed"
+    finally:
+        event.remove(Engine, "connect", traces)
+    assert "register that listener on your own engine" in caplog.text
+
+
+@on("sqlite", "postgres")
+async def test_the_event_of_a_nested_session_does_not_belong_to_an_outer_commit(bench, caplog):
+    def work(branch):
+        with branch.session() as outer:
+            pay(outer)
+            outer.commit()
+            with branch.session() as inner:
+                inner.add(Account(name="zoe", balance=1))
+                branch.publish("opened", "zoe", {})
+            outer.rollback()
+
+    assert await committed(bench, work) == (1, 0)
+    assert "ALARM" not in caplog.text
 
 
 def begins_explicitly(connection):

@@ -248,6 +248,18 @@ async def test_sessions_in_threads_may_update_one_row_under_a_lock(bench, caplog
 
 
 @on("sqlite", "postgres")
+async def test_the_function_may_reset_and_change_a_number_that_a_finished_job_has_changed(bench):
+    def work(branch):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(charge_fee, branch).result()
+        branch.execute("UPDATE account SET balance = 100")
+        charge_fee(branch)
+
+    assert await run_as(bench, "operation", work) is None
+    assert await bench.balance("ann") == 99
+
+
+@on("sqlite", "postgres")
 async def test_a_nested_update_that_was_rolled_back_is_not_reported(bench, caplog):
     def work(branch):
         with branch.session() as session:

@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 from sqlalchemy import column, inspect, table, text, update
 
-from outlast import Operations
+from outlast import Operations, Refuse
 from outlast.participants.mariadb import insert_ids
 from outlast.testing import trial
 from tests.support.mysql_drivers import connect, rows
@@ -106,6 +106,19 @@ def test_each_thread_gets_the_ids_of_its_own_inserts(dsn, root):
             return before_its_own_insert, ids(), pool.submit(ids).result()
 
     assert observed(dsn, observe) == ((1, 1), (2, 2), (1, 1))
+
+
+def test_an_id_that_may_be_the_functions_or_its_jobs_is_refused(dsn, root):
+    rows(root, "CREATE TABLE line(id int AUTO_INCREMENT PRIMARY KEY)")
+
+    def observe(branch):
+        branch.execute("INSERT INTO line VALUES ()")
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(branch.execute, "INSERT INTO line VALUES ()").result()
+        return branch.lastrowid
+
+    with pytest.raises(Refuse, match="concurrent_statements"):
+        observed(dsn, observe)
 
 
 @pytest.mark.parametrize("scheme", ["mysql+pymysql", "mysql", "mariadb"])

@@ -205,7 +205,7 @@ async def test_an_operation_reports_the_engine_setup_that_it_skips(bench, caplog
 
 
 @pytest.mark.parametrize("name", ["before_cursor_execute", "connect"])
-async def test_a_listener_for_all_engines_runs_and_is_not_reported(bench, caplog, name):
+async def test_a_listener_for_all_engines_runs_and_is_not_reported_as_ignored(bench, caplog, name):
     calls = []
 
     def count_calls(*_):
@@ -221,6 +221,7 @@ async def test_a_listener_for_all_engines_runs_and_is_not_reported(bench, caplog
     finally:
         event.remove(Engine, name, count_calls)
     assert calls
+    assert ("but only with a stand-in" in caplog.text) is (name == "connect")
     assert "does not use the sessionmaker's engine" not in caplog.text
 
 
