@@ -88,6 +88,7 @@ def test_importing_the_client_loads_no_node_modules() -> None:
         "outlast.coordinator.client.early_responses",
         "outlast.coordinator.client.errors",
         "outlast.coordinator.client.failed_views",
+        "outlast.coordinator.client.ignored_aborts",
         "outlast.coordinator.client.ignored_results",
         "outlast.coordinator.client.interface",
         "outlast.coordinator.client.loops",
