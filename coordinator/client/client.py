@@ -57,8 +57,7 @@ from .errors import (
     Overloaded,
     Unavailable,
 )
-from .ignored_aborts import report_ignored_abort
-from .ignored_results import discards_awaited_result
+from .ignored_aborts import check_awaited_abort
 from .nodes import Nodes
 from .results import (
     Address,
@@ -233,8 +232,8 @@ class Client:
                 break
             txn = later
         if not or_raise:
-            if txn.aborted and (caller := sys._getframe().f_back) and discards_awaited_result(caller):  # noqa: SLF001
-                report_ignored_abort(txn, caller)
+            if txn.aborted:
+                check_awaited_abort(txn, sys._getframe().f_back)  # noqa: SLF001  # the documented name
             return txn
         if txn.decision is None:
             raise OutcomeUnknown(

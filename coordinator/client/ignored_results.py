@@ -14,11 +14,6 @@ def discarding_offset(frame: FrameType) -> int | None:
     return _calls_with_ignored_results(frame.f_code).get(frame.f_lasti)
 
 
-def discards_awaited_result(frame: FrameType) -> bool:
-    """Whether `frame` is in an `await` that stands alone as a statement."""
-    return any(frame.f_lasti in offsets for offsets in _awaits_with_ignored_results(frame.f_code))
-
-
 def receiving_frame(frame: FrameType) -> FrameType:
     """The frame that will get the result of the call that `frame` is making. Skips helpers that only return it."""
     while frame.f_back is not None and frame.f_lasti in _tail_calls(frame.f_code):
@@ -44,17 +39,6 @@ def when_discarded(result: object, code: CodeType, offset: int, report: Callable
 def _calls_with_ignored_results(code: CodeType) -> dict[int, int]:
     pairs, ignored = pairwise(dis.get_instructions(code)), ignored_results(code)
     return {last.offset: each.offset for last, each in pairs if each.offset in ignored}
-
-
-@lru_cache(maxsize=256)
-def _awaits_with_ignored_results(code: CodeType) -> list[range]:
-    found, start = [], 0
-    for last, each in pairwise(dis.get_instructions(code)):
-        if last.opname == "GET_AWAITABLE":
-            start = last.offset
-        elif (last.opname, each.opname) == ("END_SEND", "POP_TOP"):
-            found.append(range(start, each.offset))
-    return found
 
 
 @lru_cache(maxsize=256)

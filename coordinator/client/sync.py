@@ -26,8 +26,7 @@ from types import TracebackType
 from typing import Any, Concatenate, Final, Self
 
 from .client import Client
-from .ignored_aborts import report_ignored_abort
-from .ignored_results import discarding_offset, receiving_frame
+from .ignored_aborts import check_returned_abort
 from .loops import loop_beside
 from .results import TransactionResult
 from .retries import Retries
@@ -136,9 +135,7 @@ def _reporting_aborts[**P](submit: Callable[P, TransactionResult]) -> Callable[P
     def call(*args: P.args, **kwargs: P.kwargs) -> TransactionResult:
         txn = submit(*args, **kwargs)
         if txn.aborted and (frame := sys._getframe().f_back):  # noqa: SLF001  # the documented name
-            caller = receiving_frame(frame)
-            if discarding_offset(caller) is not None:
-                report_ignored_abort(txn, caller)
+            check_returned_abort(txn, frame)
         return txn
 
     return call

@@ -47,7 +47,24 @@ def test_results_that_are_collected_with_map_are_not_discarded(url, caplog):
     results = []
     with SyncClient([url]) as client:
         results.extend(map(client.submit, [[buy.call(is_in_stock=False)]]))
-    assert (results[0].aborted, warnings(caplog)) == (True, [])
+        results.extend(
+            map(client.submit, [[buy.call(is_in_stock=False)]]),
+        )
+        assert ([txn.aborted for txn in results], warnings(caplog)) == ([True, True], [])
+        client.submit([buy.call(is_in_stock=False)])
+    assert len(warnings(caplog)) == 1
+
+
+async def test_the_async_client_looks_through_a_helper_that_returns_the_result(url, caplog):
+    async def submit():
+        return await client.submit([buy.call(is_in_stock=False)])
+
+    async with Client([url]) as client:
+        assert (await submit()).aborted
+        assert (await asyncio.create_task(submit())).aborted
+        assert not warnings(caplog)
+        await submit()
+    assert len(warnings(caplog)) == 1
 
 
 async def test_the_async_client_warns_once_for_each_line_that_discards_an_abort(url, caplog):
