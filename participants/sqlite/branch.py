@@ -15,7 +15,7 @@ import apsw
 from outlast.coordinator.protocol.causes import LOCKED
 
 from ..calls.rollbacks import RollbackGuard
-from ..calls.running import used_too_late
+from ..calls.running import call_of, used_too_late
 from ..calls.sql_text import require_sql_text
 from ..calls.tracking import tracked
 from ..calls.write_recognition import is_write
@@ -87,6 +87,7 @@ class SqliteBranch:
         "_cursors",
         "_db",
         "_finished",
+        "_is_shared",
         "_latest_write",
         "_locks",
         "_over",
@@ -127,6 +128,8 @@ class SqliteBranch:
         self.mutex = threading.RLock()
         """Makes threads take turns, because APSW rejects a call while another thread is using the connection."""
         self._thread = threading.get_ident()
+        self._is_shared = False
+        """Whether another thread has used the branch, so that reading a row also needs `mutex`."""
         self._latest_write: LatestWrite | None = None
         self.missed_locks: set[str] = set()
         """The tables in which the latest call of `lock_shared` or `lock_for_update` met a conflict."""
@@ -142,11 +145,6 @@ class SqliteBranch:
         """The refusal for a statement that met a locked row and has not succeeded since."""
         self.has_set_sequence = False
         """Whether a statement has changed SQLite's AUTOINCREMENT counters directly, which no changeset records."""
-
-    @property
-    def _is_shared(self) -> bool:
-        """Whether another thread has used the branch, so that reading a row also needs `mutex`."""
-        return self._latest_write is not None
 
     @property
     def idempotency_key(self) -> str:
@@ -195,7 +193,7 @@ class SqliteBranch:
     def note_start(self, sql: str) -> None:
         """For cursors: records that `sql` is about to run."""
         if self._latest_write is not None:
-            self._latest_write.note_statement(self, sql)
+            self._latest_write.note_statement(sql)
         if self._savepoints is not None:
             note_statement(self, sql, is_event=sql is PUBLISH)
 
@@ -283,6 +281,7 @@ class SqliteBranch:
         """Returns the connection, ready for a savepoint, which SQLite rejects while a RETURNING has unread rows.
 
         Closing the cursor loses nothing but those rows: a statement makes all its changes before it returns the first.
+        On a shared branch, the rows are kept, because another thread may be about to read them.
         """
         db = self.live_connection()
         for cursor in self._cursors[self._finished :]:
@@ -316,7 +315,9 @@ class SqliteBranch:
 
     def _share(self) -> None:
         """Makes all cursors take `mutex` from now on, and waits for a read that began without it."""
-        self._latest_write = LatestWrite(self._thread if any(map(is_write, self.executed)) else None)
+        self._is_shared = True
+        if (call := call_of(self)) is not None:
+            self._latest_write = LatestWrite(call, has_written=any(map(is_write, self.executed)))
         for cursor in self._cursors:
             cursor.watch_rows()
         while _is_busy(self._db):
@@ -422,7 +423,7 @@ class SqliteBranch:
         for cursor in self._cursors:
             cursor.close(True)
         # The cursors refer to this branch, and a reference cycle would keep both until the next garbage collection.
-        self._cursors, self._several = [], []
+        self._cursors, self._several, self._latest_write = [], [], None
 
 
 def _is_busy(db: apsw.Connection) -> bool:

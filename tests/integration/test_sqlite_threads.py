@@ -157,13 +157,8 @@ ADD = "INSERT INTO account (name, balance) VALUES (?, 1)"
 
 
 @pytest.mark.parametrize("sql_function", ["last_insert_rowid", "changes"])
-@pytest.mark.parametrize(
-    ("writers", "reason"),
-    [("function job", "concurrent_statements"), ("job function", None), ("job", None)],
-)
-async def test_asking_about_a_write_is_refused_if_another_thread_has_written_since(
-    bench, sql_function, writers, reason
-):
+@pytest.mark.parametrize(("writers", "is_reported"), [("function job", True), ("job function", False), ("job", False)])
+async def test_the_function_may_ask_about_the_write_of_its_job(bench, caplog, sql_function, writers, is_reported):
     def function(branch):
         with ThreadPoolExecutor(1) as pool:
             for writer in writers.split():
@@ -171,7 +166,28 @@ async def test_asking_about_a_write_is_refused_if_another_thread_has_written_sin
                     pool.submit(branch.execute, ADD, [writer]).result()
                 else:
                     branch.execute(ADD, [writer])
-        branch.one(f"SELECT {sql_function}()")
+        expected = branch.one("SELECT max(rowid) FROM account") if sql_function == "last_insert_rowid" else (1,)
+        assert branch.one(f"SELECT {sql_function}()") == expected
+
+    assert await outcome(bench, function) == (None, 0)
+    assert ("after another thread had written" in caplog.text) is is_reported
+
+
+@pytest.mark.parametrize("sql_function", ["last_insert_rowid", "changes"])
+@pytest.mark.parametrize(("has_written", "reason"), [(True, "concurrent_statements"), (False, None)])
+async def test_a_job_that_asks_about_its_write_is_refused_if_another_job_has_written_since(
+    bench, sql_function, has_written, reason
+):
+    def function(branch):
+        def ask():
+            if has_written:
+                branch.execute(ADD, ["yan"])
+            others.submit(branch.execute, ADD, ["zoe"]).result()
+            branch.one(f"SELECT {sql_function}()")
+
+        with ThreadPoolExecutor(1) as pool, ThreadPoolExecutor(1) as others:
+            pool.submit(branch.execute, ADD, ["xia"]).result()  # an earlier job of the same thread
+            pool.submit(ask).result()
 
     assert await outcome(bench, function) == (reason, 0)
 
