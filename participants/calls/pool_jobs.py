@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from .patching import Method, wrap_method
 from .running import RunningCall, current_call, is_function_thread
-from .write_history import Job
+from .write_history import Job, entered_blocks
 
 
 class _Worker(threading.local):
@@ -50,7 +50,7 @@ def _recording_jobs(submit: Method) -> Method:
         # A closure cannot be sent to another interpreter.
         if call is None or parent is None or isinstance(pool, InterpreterPoolExecutor):
             return submit(pool, function, *arguments, **options)
-        job = Job(parent, call.history.position)
+        job = Job(parent, call.history.position, entered_blocks.get() or parent.blocks)
 
         def run() -> Any:
             _worker.call, _worker.job = call, job

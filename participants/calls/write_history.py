@@ -41,7 +41,7 @@ entered_blocks: Final[ContextVar[Blocks]] = ContextVar("outlast_entered_blocks",
 
 
 def has_just_committed(blocks: Blocks) -> bool:
-    """Whether an event that is published in `blocks` probably reports what the innermost session has committed."""
+    """Whether the innermost session of `blocks` has committed, and has changed nothing since."""
     for block in reversed(blocks):
         if not block.is_left and block.is_idle is not None and (is_idle := block.is_idle()) is not None:
             return is_idle()
@@ -50,10 +50,14 @@ def has_just_committed(blocks: Blocks) -> bool:
 
 @dataclass(slots=True, eq=False)
 class Job:
-    """A job of a thread pool. parent: the job that submitted it. position: that of the history at the time."""
+    """A job of a thread pool. parent: the job that submitted it.
+
+    position, blocks: the history's position, and the blocks around the submitting code, at that time.
+    """
 
     parent: Job | None = None
     position: int = 0
+    blocks: Blocks = ()
     is_done: bool = False
 
     def submitted_by(self, ancestor: Job | None) -> int | None:
@@ -75,7 +79,7 @@ class Writes(NamedTuple):
     loss: describes the rollback that has undone them, if the function may expect to keep them.
     is_event: they only publish events.
     is_committed: the function has called `session.commit()` to keep them.
-    follows_commit: they are events that were published between a session's commit and its next change.
+    follows_commit: they were made directly on the branch, between a session's commit and its next change.
     job: the job that has made them, if any (see `pool_jobs`).
     """
 

@@ -22,16 +22,25 @@ async def run_noted(
         return await method(call.branch, *arguments, **options)
     if method.__name__ == "prepare":  # the statement may run later, where Outlast does not see it
         effect = Effect.POSSIBLE_WRITE
-    return await run_write(call, effect, method(call.branch, *arguments, **options), partial(effect_with_result, sql))
+    statement = method(call.branch, *arguments, **options)
+    return await run_write(call, effect, statement, partial(effect_with_result, sql), is_direct=True)
 
 
 async def run_write[T](
-    call: RunningCall, effect: Effect, statement: Awaitable[T], effect_given: Callable[[T], Effect | None]
+    call: RunningCall,
+    effect: Effect,
+    statement: Awaitable[T],
+    effect_given: Callable[[T], Effect | None],
+    *,
+    is_direct: bool = False,
 ) -> T:
-    """Awaits and records a statement. effect_given: returns the actual effect, if the result shows a smaller one."""
+    """Awaits and records a statement. effect_given: returns the actual effect, if the result shows a smaller one.
+
+    is_direct: the application has run it on the branch itself, and not through a session.
+    """
     history = call.history
     history.settle()
-    history.running = _current_writes(call, is_certain=effect is Effect.WRITE)
+    history.running = _current_writes(call, is_certain=effect is Effect.WRITE, is_direct=is_direct)
     try:
         result = await statement
     except Exception:
@@ -46,24 +55,24 @@ async def run_write[T](
         history.settle()
 
 
-def note_statement(branch: object, sql: object, *, is_event: bool = False) -> None:
+def note_statement(branch: object, sql: object, *, is_event: bool = False, is_direct: bool = True) -> None:
     """Records that the running code is about to run `sql` on `branch`."""
     call = call_of(branch)
     if call is not None and call.history.position and (effect := effect_of(sql)) is not Effect.NONE:
-        note_write(branch, is_certain=effect is Effect.WRITE, is_event=is_event)
+        note_write(branch, is_certain=effect is Effect.WRITE, is_event=is_event, is_direct=is_direct)
 
 
-def note_write(branch: object, *, is_certain: bool = True, is_event: bool = False) -> None:
+def note_write(branch: object, *, is_certain: bool = True, is_event: bool = False, is_direct: bool = True) -> None:
     """Records that the running code changes rows or publishes an event on `branch`, or may do so."""
     call = call_of(branch)
     if call is not None and call.history.position:
-        call.history.add(_current_writes(call, is_certain=is_certain, is_event=is_event))
+        call.history.add(_current_writes(call, is_certain=is_certain, is_event=is_event, is_direct=is_direct))
 
 
-def _current_writes(call: RunningCall, *, is_certain: bool, is_event: bool = False) -> Writes:
-    position, blocks = call.history.position, running_blocks(call)
-    follows_commit = is_event and has_just_committed(entered_blocks.get())
-    return Writes(position, blocks, is_certain, is_event=is_event, follows_commit=follows_commit, job=current_job(call))
+def _current_writes(call: RunningCall, *, is_certain: bool, is_direct: bool, is_event: bool = False) -> Writes:
+    position, blocks, job = call.history.position, running_blocks(call), current_job(call)
+    follows_commit = is_direct and has_just_committed((() if job is None else job.blocks) + entered_blocks.get())
+    return Writes(position, blocks, is_certain, is_event=is_event, follows_commit=follows_commit, job=job)
 
 
 def running_blocks(call: RunningCall) -> Blocks | None:

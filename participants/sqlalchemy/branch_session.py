@@ -96,8 +96,9 @@ class BranchSession(Session):
 
     def _is_idle(self) -> bool:
         """Whether nothing has changed since a commit. Another thread may call this, so it examines no object."""
-        has_changes = self.identity_map.check_modified() or self.new or self.deleted
-        return not has_changes and self.block.is_between_transactions()
+        if not self.block.is_between_transactions():
+            return False
+        return not (self.identity_map.check_modified() or self.new or self.deleted)
 
     def note_discarded_changes(self) -> None:
         """Call this before pending changes are discarded."""

@@ -123,7 +123,7 @@ class _Connection:
         return cursor
 
     def execute(self, sql: str, parameters: Any = ()) -> Any:
-        return self.cursor().execute(sql, parameters)
+        return self.cursor().execute("" if BEGIN.fullmatch(sql) else sql, parameters)
 
     def executescript(self, script: str) -> None:
         """For the pragmas of a listener."""

@@ -33,6 +33,10 @@ _EVENT_OF_COMMIT_LOST: Final = (
     " before the commit, or after the branch.session() block. If the event belongs to the next transaction, publish it"
     " after that transaction's changes"
 )
+_WRITE_AFTER_COMMIT_LOST: Final = (
+    "wrote directly on the branch after session.commit() and then rolled back the session, which undid that write: to"
+    " keep it, call session.commit() after it. To have it roll back with the session, run it with session.execute()"
+)
 _LOST_AFTER_COMMIT: Final = (
     "rolled back a branch.session() block after a second session had committed on the block's connection, which also"
     " undid that commit: pass your sessionmaker to branch.session() instead of binding a second session"
@@ -229,10 +233,11 @@ class SessionBlock:
         self.commit_lost |= self.commit_skipped
         undoes_commit = self.second_session_committed and self.guard.would_lose_writes(position)
         self.second_session_committed = False
-        drops_event = bool(self.commits) and any(each.follows_commit for each in self.guard.undoable_writes(position))
+        undone = self.guard.undoable_writes(position) if self.commits else []
         await self._savepoints.roll_back(savepoint)
-        if drops_event:
-            self.guard.note_possible_loss(_EVENT_OF_COMMIT_LOST, before=position)
+        if (lost := next((each for each in undone if each.follows_commit and each.is_certain), None)) is not None:
+            loss = _EVENT_OF_COMMIT_LOST if lost.is_event else _WRITE_AFTER_COMMIT_LOST
+            self.guard.note_possible_loss(loss, before=position)
         if undoes_commit:
             self.guard.note_possible_loss(_LOST_AFTER_COMMIT, before=position)
 

@@ -7,6 +7,7 @@
 | `work.py` | runs operations, and records the changes of branches |
 | `branch.py` | `SqliteBranch`, through which an operation runs SQL |
 | `cursors.py` | the cursors that a branch returns |
+| `mutex.py` | the lock with which an operation's threads take turns |
 | `latest_write.py` | notices a thread that would get another thread's rowid or row count |
 | `savepoints.py` | the savepoints of `branch.transaction()` and of sessions |
 | `dbapi.py` | a DB-API connection on a branch, for SQLAlchemy and Django |

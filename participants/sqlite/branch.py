@@ -18,7 +18,6 @@ from ..calls.rollbacks import RollbackGuard
 from ..calls.running import call_of, used_too_late
 from ..calls.sql_text import require_sql_text
 from ..calls.tracking import tracked
-from ..calls.write_recognition import is_write
 from ..calls.write_recording import note_statement
 from ..events.event import Data, Delay, Key, published
 from ..manager import BranchId
@@ -26,6 +25,7 @@ from ..operations import Refuse
 from .cursors import BranchCursor
 from .latest_write import LatestWrite
 from .locks import LockConflict, Locks, Mode, RowLock, WantedLocks
+from .mutex import BranchMutex
 from .numpy_values import adapt_numpy_values
 from .outbox import PUBLISH
 from .savepoints import Savepoints
@@ -125,7 +125,7 @@ class SqliteBranch:
         self._finished = 0
         """How many of the cursors `_finish_writes` has examined."""
         self._over = False
-        self.mutex = threading.RLock()
+        self.mutex = BranchMutex(id(self))
         """Makes threads take turns, because APSW rejects a call while another thread is using the connection."""
         self._thread = threading.get_ident()
         self._is_shared = False
@@ -180,7 +180,7 @@ class SqliteBranch:
         elif self._is_shared:
             cursor.watch_rows()
         parameters = adapt_numpy_values(self, parameters)
-        self.note_start(sql)
+        self.note_start(sql, is_direct=trace is None)
         self.statement = sql, parameters
         try:
             apsw.Cursor.execute(cursor, sql, parameters, prepare_flags=OPERATION_FLAGS)
@@ -190,12 +190,12 @@ class SqliteBranch:
         self.note_success(sql)
         return cursor
 
-    def note_start(self, sql: str) -> None:
-        """For cursors: records that `sql` is about to run."""
+    def note_start(self, sql: str, *, is_direct: bool) -> None:
+        """For cursors: records that `sql` is about to run. is_direct: it does not come from an ORM."""
         if self._latest_write is not None:
             self._latest_write.note_statement(sql)
         if self._savepoints is not None:
-            note_statement(self, sql, is_event=sql is PUBLISH)
+            note_statement(self, sql, is_event=sql is PUBLISH, is_direct=is_direct)
 
     def note_failure(self, error: apsw.ConstraintError) -> None:
         """For cursors: remembers that `statement` met a locked row, in case the operation catches the error."""
@@ -317,7 +317,7 @@ class SqliteBranch:
         """Makes all cursors take `mutex` from now on, and waits for a read that began without it."""
         self._is_shared = True
         if (call := call_of(self)) is not None:
-            self._latest_write = LatestWrite(call, has_written=any(map(is_write, self.executed)))
+            self._latest_write = LatestWrite(call, self.executed)
         for cursor in self._cursors:
             cursor.watch_rows()
         while _is_busy(self._db):
@@ -415,7 +415,7 @@ class SqliteBranch:
 
     def forbid_sql(self) -> None:
         """Rejects further statements, and waits for one that a thread of the operation is still running."""
-        with self.mutex:
+        with self.mutex.lock:
             self._over = True
 
     def end(self) -> None:

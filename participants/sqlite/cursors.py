@@ -6,8 +6,6 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import apsw
 
-from ..calls.write_recognition import is_write
-
 if TYPE_CHECKING:
     from .branch import SqliteBranch
 
@@ -47,12 +45,8 @@ class BranchCursor(apsw.Cursor):
 
     def executemany(self, statements: str, sequenceofbindings: Any, **options: Any) -> apsw.Cursor:
         """Runs the SQL once for each set of parameters."""
-        # An iterator may wait for threads that need the connection, as `pool.map` does, so it runs without the mutex.
-        if not isinstance(sequenceofbindings, list | tuple) and _returns_no_rows(statements):
-            for bindings in sequenceofbindings:
-                self.executemany(statements, [bindings], **options)
-            return self
-        rows = list(sequenceofbindings)
+        is_lazy = not isinstance(sequenceofbindings, list | tuple)
+        rows = self.branch.mutex.watched(sequenceofbindings) if is_lazy else sequenceofbindings
         self.watch_rows()
         with self.branch.mutex:
             self.branch.statement = statements, ()
@@ -60,7 +54,7 @@ class BranchCursor(apsw.Cursor):
 
     def _run(self, run: Callable[..., object], sql: str, bindings: Any, options: Mapping[str, Any]) -> apsw.Cursor:
         self.branch.live_connection()
-        self.branch.note_start(sql)
+        self.branch.note_start(sql, is_direct=True)
         try:
             run(sql, bindings, **options)
         except apsw.ConstraintError as error:
@@ -74,12 +68,16 @@ class _RowWatchingCursor(BranchCursor):
     """For a shared branch, or for several statements: reading past one statement's last row runs the next one."""
 
     def __next__(self) -> Any:
+        mutex = self.branch.mutex
+        if not mutex.lock.acquire(False):  # `with mutex` would be slower, and this runs for every row
+            mutex.wait()
         try:
-            with self.branch.mutex:
-                return super().__next__()
+            return apsw.Cursor.__next__(self)
         except apsw.ConstraintError as error:
             self.branch.note_failure(error)
             raise
+        finally:
+            mutex.lock.release()
 
     def fetchone(self) -> Any:
         return next(self, None)
@@ -130,10 +128,6 @@ class _FinishedCursor(_RowWatchingCursor):
     def _run(self, run: Callable[..., object], sql: str, bindings: Any, options: Mapping[str, Any]) -> apsw.Cursor:
         self.watch_rows()
         return self._run(run, sql, bindings, options)
-
-
-def _returns_no_rows(sql: str) -> bool:
-    return is_write(sql) and ";" not in sql.rstrip("; \n") and "returning" not in sql.lower()
 
 
 def _only_in_sqlite3(attribute: str, function: str) -> AttributeError:

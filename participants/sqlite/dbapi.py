@@ -57,7 +57,13 @@ class Connection:
         with self.branch.mutex, _translated_errors():
             db = self.branch.live_connection()
             if (name.lower(), count) not in (defined := _functions.setdefault(db, set())):
-                db.create_scalar_function(name, function, count, deterministic=deterministic)
+                try:
+                    db.create_scalar_function(name, function, count, deterministic=deterministic)
+                except apsw.BusyError:  # this would count as a locked database, and be retried
+                    raise sqlite3.OperationalError(
+                        f"SQLite cannot replace its function {name}() while a query has unread rows: open the session "
+                        "before you run other SQL on the branch, or give the function a new name"
+                    ) from None
                 defined.add((name.lower(), count))
 
     def close(self) -> None:

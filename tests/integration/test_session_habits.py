@@ -1,6 +1,7 @@
 """An application's own sessionmaker, and its habit of closing sessions, lose no work in `branch.session()`."""
 
 import sqlite3
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
 
@@ -598,6 +599,59 @@ async def test_the_rollback_of_an_async_session_is_reported_too(bench, caplog):
     assert "which discarded the event" in caplog.text
 
 
+@on("sqlite", "postgres")
+async def test_a_rollback_that_discards_the_event_of_a_job_is_reported(bench, caplog):
+    def work(branch):
+        with branch.session() as session, ThreadPoolExecutor(1) as pool:
+            pay(session)
+            session.commit()
+            pool.submit(branch.publish, "paid", "ann", {}).result()
+            session.rollback()
+
+    assert await committed(bench, work) == (1, 0)
+    assert "which discarded the event" in caplog.text
+
+
+@on("sqlite", "postgres")
+@pytest.mark.parametrize(
+    ("steps", "is_reported"),
+    [("direct", True), ("direct session", True), ("session", False), ("session direct", False), ("nothing", False)],
+)
+async def test_a_rollback_that_undoes_a_direct_write_after_a_commit_is_reported(bench, caplog, steps, is_reported):
+    def work(branch):
+        with branch.session() as session:
+            actions = {
+                "direct": lambda: branch.execute(PAY),
+                "session": lambda: session.execute(text(PAY)),
+                "nothing": lambda: branch.execute("SELECT * FROM account"),
+            }
+            pay(session)
+            session.commit()
+            for step in steps.split():
+                actions[step]()
+            session.rollback()
+
+    assert await committed(bench, work) == (1, 0)
+    assert ("which undid that write" in caplog.text) is is_reported
+
+
+@on("sqlite")
+async def test_a_listener_that_replaces_a_function_during_a_query_is_told_why_it_cannot(bench, caplog):
+    def replaces_upper(connection, _record):
+        connection.create_function("upper", 1, str.upper)
+
+    def work(branch):
+        branch.one("SELECT * FROM account")
+        pay_in_own_session(branch)
+
+    event.listen(Engine, "connect", replaces_upper)
+    try:
+        assert await run_as(bench, "operation", work) == "operation_failed"
+    finally:
+        event.remove(Engine, "connect", replaces_upper)
+    assert "cannot replace its function upper()" in caplog.text
+
+
 def sets_a_pragma_on_a_cursor(connection, _record):
     before, connection.autocommit = connection.autocommit, True
     with closing(connection.cursor()) as cursor:
@@ -668,6 +722,7 @@ async def test_the_event_of_a_nested_session_does_not_belong_to_an_outer_commit(
 
 def begins_explicitly(connection):
     connection.exec_driver_sql("BEGIN IMMEDIATE")
+    connection.connection.execute("BEGIN")
 
 
 def adds_a_comment(_connection, _cursor, statement, parameters, *_details):

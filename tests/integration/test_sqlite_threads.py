@@ -210,16 +210,62 @@ async def test_a_block_in_another_thread_keeps_the_rows_of_a_returning_clause(be
 
 
 @pytest.mark.parametrize("clause", ["", " RETURNING name"])
-async def test_executemany_may_take_its_rows_from_threads_that_use_the_branch(bench, clause):
+async def test_executemany_that_waits_for_a_thread_which_needs_the_branch_is_refused(bench, clause):
     def function(branch):
         def rows():
-            for _ in range(3):
-                yield pool.submit(branch.one, "SELECT 1").result(WITHIN_S)
+            yield (1,)
+            pool.submit(branch.one, "SELECT 1").exception(WITHIN_S)  # the function ignores the error
+            yield (1,)
 
         with ThreadPoolExecutor(1) as pool:
             branch.execute("SELECT 1").executemany(f"{PAY} AND ?{clause}", rows()).fetchall()
 
-    assert await outcome(bench, function) == (None, 3)
+    assert await outcome(bench, function) == ("concurrent_statements", 0)
+
+
+@pytest.mark.parametrize("clause", ["", " RETURNING name"])
+async def test_executemany_runs_each_row_before_it_reads_the_next(bench, clause):
+    def function(branch):
+        def new_names():
+            row = []
+            for name in ("yan", "zoe", "yan"):
+                if branch.one("SELECT 1 FROM account WHERE name = ?", [name]) is None:
+                    row[:] = [name]
+                    yield row
+
+        branch.execute("SELECT 1").executemany(ADD + clause, new_names()).fetchall()
+
+    assert await outcome(bench, function) == (None, 0)
+    assert await bench.sql("SELECT name FROM account WHERE balance = 1 ORDER BY name") == [("yan",), ("zoe",)]
+
+
+async def test_executemany_cannot_read_its_rows_from_its_own_cursor(bench):
+    def function(branch):
+        cursor = branch.execute("SELECT name || '2' FROM account")
+        cursor.executemany(ADD, cursor)
+
+    reason, _ = await outcome(bench, function)
+    assert (reason is None, await bench.sql("SELECT count(*) FROM account")) == (False, [(3,)])
+
+
+@pytest.mark.parametrize(
+    ("other", "then"),
+    [
+        ("UPDATE account SET balance = 2 WHERE name = 'bob'", "SELECT last_insert_rowid()"),
+        ("INSERT INTO account VALUES ('zoe', 1)", "INSERT INTO account VALUES ('xia', 1); SELECT last_insert_rowid()"),
+    ],
+)
+async def test_a_job_may_ask_for_a_rowid_that_is_still_its_own(bench, other, then):
+    def function(branch):
+        def ask():
+            branch.execute(ADD, ["yan"])
+            pool.submit(branch.execute, other).result()
+            assert branch.execute(then).get == branch.execute("SELECT max(rowid) FROM account").get
+
+        with ThreadPoolExecutor(2) as pool:
+            pool.submit(ask).result()
+
+    assert await outcome(bench, function) == (None, 0)
 
 
 async def test_the_log_explains_a_caught_error_that_has_rolled_back_the_transaction(bench, caplog):
