@@ -65,8 +65,14 @@ from .threaded import NEEDS_THE_LOOP, ThreadedCall, awaited_after_thread, no_thr
 from .tracking import not_entered, with_of
 from .uncollected import watch_leftovers
 from .unraised_refusals import NOT_RAISED, UnraisedRefusals
+from .unwinding import with_causes
 
 _log = logging.getLogger(__name__)
+
+_UNUSABLE_CONNECTION: Final = frozenset(
+    {"ConnectionDoesNotExistError", "IdleInTransactionSessionTimeoutError", "InterfaceError", "InternalClientError"}
+)
+"""The errors of asyncpg for a connection that is busy or closed."""
 
 _CANCEL_WITHIN_S: Final = 1.0
 """How long a failed call waits for the statement that it cancels in another task."""
@@ -142,8 +148,10 @@ class Call(NamedTuple):
             if isinstance(cause := _driver_error(error), TimeoutError):
                 limit.report(_key_of(branch), cause)
             await _cancel_statement(call)
-            if call.mistake is None and timeout.expired() and is_caused_by_overlap(call, error):
-                raise TimeoutError from error  # the deadline has made several tasks roll back their blocks at once
+            if call.mistake is None and timeout.expired() and any(map(_is_connection_unusable, with_causes(error))):
+                # The blocks could not roll back after the deadline: several tasks tried at once, or the server's idle
+                # timeout, which is just as long, had ended the session.
+                raise TimeoutError from error
             _raise_mistake(call, error)
             raise _driver_error(error)  # noqa: B904  # it may have a cause of its own
         limit.report_overrun(_key_of(branch), self.name)
@@ -239,6 +247,10 @@ def _follow(task: asyncio.Task[Any]) -> None:
 def _key_of(branch: object) -> BranchId:
     # An application's own manager may pass any object as the branch.
     return BranchId(getattr(branch, "gid", "?"), getattr(branch, "branch", "?"))
+
+
+def _is_connection_unusable(error: BaseException) -> bool:
+    return type(error).__module__.startswith("asyncpg.") and type(error).__name__ in _UNUSABLE_CONNECTION
 
 
 def _driver_error(error: BaseException) -> BaseException:

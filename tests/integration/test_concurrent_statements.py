@@ -1,6 +1,7 @@
 """Work that a busy connection has rejected is never silently missing, and tasks that take turns are not refused."""
 
 import asyncio
+import select
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
@@ -14,6 +15,7 @@ from outlast import Refuse
 from tests.support.accounts import Account
 from tests.support.any_bench import alarms, bench, mariadb_bench, on, postgres_bench, sqlite_bench
 from tests.support.roles import PAY, ROLES, registered, run_as
+from tests.support.waiting import eventually
 
 pytest_plugins = ["tests.support.postgres", "tests.support.mariadb_fixtures"]
 
@@ -393,6 +395,27 @@ async def test_blocks_that_the_deadline_ends_together_are_too_slow(bench):
     async def function(branch):
         lock = asyncio.Lock()
         await asyncio.gather(wait_in_a_block(branch, lock), wait_in_a_block(branch, lock))
+
+    await bench.change(work_within_s=0.5, statement_within_s=0.4, lock_within_s=0.3)
+    await bench.restart(registered("operation", function))
+    vote = await bench.prepare(bench.gid(), op="work")
+    assert (vote.reason.partition(":")[0], vote.retryable) == ("too_slow", True)
+
+
+@on("postgres")
+@pytest.mark.parametrize("block", ["transaction", "session"])
+@pytest.mark.parametrize("has_noticed", [False, True])
+async def test_a_block_whose_session_the_server_ends_at_the_deadline_is_too_slow(bench, block, has_noticed):
+    async def function(branch):
+        connection = branch.driver_connection()
+        async with getattr(branch, block)():
+            try:
+                await asyncio.Event().wait()
+            finally:
+                # The server's idle timeout is as long as the deadline, so it wins if the participant is a little late.
+                select.select([connection._transport.get_extra_info("socket")], [], [], WITHIN_S)
+                if has_noticed:
+                    await eventually(connection.is_closed)
 
     await bench.change(work_within_s=0.5, statement_within_s=0.4, lock_within_s=0.3)
     await bench.restart(registered("operation", function))
