@@ -41,10 +41,15 @@ _LOST_COMMIT: Final = (
     " outer session right after the nested block, or do not nest the blocks. See Nested sessions in `outlast help"
     " SQLALCHEMY`"
 )
+_SPARED: Final = (
+    "may have kept work that it meant to undo: session.rollback() did not undo the writes and events that were made"
+    " directly on the branch before the session's first statement. To undo them too, pass an async_sessionmaker to"
+    " branch.session(). To keep them without this alarm, call session.commit() after them"
+)
 
 
 def report_losses(call: RunningCall) -> None:
-    """Fails a call whose rollbacks have lost work, and raises an alarm if they only may have."""
+    """Fails a call whose rollbacks have lost work. Raises an alarm if they may have undone too much or too little."""
     losses = call.history.losses
     for loss, is_certain in losses:
         if is_certain:
@@ -52,6 +57,8 @@ def report_losses(call: RunningCall) -> None:
     if losses and call.mistake is None:
         # Not `alarm`, which would also fail the rehearsal of a correct program.
         call.log_alarm(f"may have lost work, because it {losses[0][0]}", is_loss=True)
+    if call.history.spared_at is not None and call.mistake is None:
+        call.log_alarm(_SPARED, is_loss=True)
 
 
 async def _succeeds(release: Callable[[], Awaitable[None]]) -> bool:
@@ -163,6 +170,17 @@ class RollbackGuard:
         """
         if (call := call_of(self._branch)) is not None and not _is_cleanup():
             call.history.add(Writes(call.history.position if before is None else before - 1, None, False, loss))
+
+    def note_spared_writes(self, position: int) -> None:
+        """Causes an alarm if the block's own writes since `position` have survived its session's rollback.
+
+        A nested session has ended with a commit, and another task is not part of the block. Their work should survive.
+        """
+        own = [each for each in self.undoable_writes(position) if each.session is self._block]
+        statements = [each for each in own if not each.is_event]
+        # A statement that is not certain to write is most likely a lock, and keeping a lock is harmless.
+        if (call := call_of(self._branch)) is not None and statements and any(each.is_certain for each in own):
+            call.history.spared_at = call.history.spared_at or statements[0].position
 
     def note_commit(self, position: int) -> None:
         """Records that the function has committed the block's session, whose savepoint was at `position`."""

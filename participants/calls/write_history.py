@@ -33,6 +33,10 @@ class Block:
         if self not in blocks:
             entered_blocks.set((*(each for each in blocks if not each.is_left), self))
 
+    def has_just_committed(self) -> bool:
+        """Whether the block has a session that has committed, and has changed nothing since."""
+        return self.is_idle is not None and (is_idle := self.is_idle()) is not None and is_idle()
+
 
 type Blocks = tuple[Block, ...]
 
@@ -40,12 +44,9 @@ entered_blocks: Final[ContextVar[Blocks]] = ContextVar("outlast_entered_blocks",
 """The blocks around the running code. A task inherits those in which it was created."""
 
 
-def has_just_committed(blocks: Blocks) -> bool:
-    """Whether the innermost session of `blocks` has committed, and has changed nothing since."""
-    for block in reversed(blocks):
-        if not block.is_left and block.is_idle is not None and (is_idle := block.is_idle()) is not None:
-            return is_idle()
-    return False
+def innermost_session(blocks: Blocks) -> Block | None:
+    """The innermost of `blocks` that is open and has a session."""
+    return next((each for each in reversed(blocks) if not each.is_left and each.is_idle is not None), None)
 
 
 @dataclass(slots=True, eq=False)
@@ -79,7 +80,8 @@ class Writes(NamedTuple):
     loss: describes the rollback that has undone them, if the function may expect to keep them.
     is_event: they only publish events.
     is_committed: the function has called `session.commit()` to keep them.
-    follows_commit: they were made directly on the branch, between a session's commit and its next change.
+    session: the innermost session's block that was open around the code that made them.
+    follows_commit: they were made directly on the branch, between that session's commit and its next change.
     job: the job that has made them, if any (see `pool_jobs`).
     """
 
@@ -89,6 +91,7 @@ class Writes(NamedTuple):
     loss: str | None = None
     is_event: bool = False
     is_committed: bool = False
+    session: Block | None = None
     follows_commit: bool = False
     job: Job | None = None
 
@@ -109,7 +112,7 @@ _updates_lock: Final = threading.Lock()
 class WriteHistory:
     """The writes that a rollback to a savepoint could still undo, and those that a rollback has lost."""
 
-    __slots__ = ("_updates", "_writes", "delegating", "has_own_loop", "position", "root_job", "running")
+    __slots__ = ("_updates", "_writes", "delegating", "has_own_loop", "position", "root_job", "running", "spared_at")
 
     def __init__(self) -> None:
         self._writes: list[Writes] = []
@@ -125,6 +128,8 @@ class WriteHistory:
         """Stands for the thread of a plain function."""
         self.running: Writes | None = None
         """A statement whose task has not seen the result yet. Another task may already be able to roll it back."""
+        self.spared_at: int | None = None
+        """The position of the earliest writes that may have survived a session's rollback by accident."""
 
     @property
     def losses(self) -> list[tuple[str, bool]]:
@@ -191,6 +196,8 @@ class WriteHistory:
     def roll_back(self, position: int) -> list[Writes]:
         """Removes and returns the writes since the savepoint at `position`."""
         self.settle()
+        if self.spared_at is not None and self.spared_at >= position:
+            self.spared_at = None
         with _updates_lock:
             while self._updates and next(reversed(self._updates.values())).position >= position:
                 self._updates.popitem()

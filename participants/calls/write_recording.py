@@ -9,7 +9,7 @@ from .generator_exit import Cleanup, running_cleanup
 from .pool_jobs import current_job
 from .running import RunningCall, call_of, current_call
 from .task_tree import AnyTask
-from .write_history import Blocks, Writes, entered_blocks, has_just_committed
+from .write_history import Blocks, Writes, entered_blocks, innermost_session
 from .write_recognition import Effect, effect_of, effect_with_result
 
 
@@ -71,8 +71,11 @@ def note_write(branch: object, *, is_certain: bool = True, is_event: bool = Fals
 
 def _current_writes(call: RunningCall, *, is_certain: bool, is_direct: bool, is_event: bool = False) -> Writes:
     position, blocks, job = call.history.position, running_blocks(call), current_job(call)
-    follows_commit = is_direct and has_just_committed((() if job is None else job.blocks) + entered_blocks.get())
-    return Writes(position, blocks, is_certain, is_event=is_event, follows_commit=follows_commit, job=job)
+    session = innermost_session((() if job is None else job.blocks) + entered_blocks.get())
+    follows_commit = is_direct and session is not None and session.has_just_committed()
+    return Writes(
+        position, blocks, is_certain, is_event=is_event, session=session, follows_commit=follows_commit, job=job
+    )
 
 
 def running_blocks(call: RunningCall) -> Blocks | None:

@@ -39,6 +39,7 @@ def make_async_session(factory: Any, bind: "AsyncConnection", block: SessionBloc
     assert bind.sync_connection is not None, "it has been started"
     if factory is None:
         _watch(bind.sync_connection, block)
+        block.spares_earlier_writes = True
         return AsyncSession(bind, expire_on_commit=False, sync_session_class=BranchSession, block=block)
     wanted = "an async_sessionmaker or an AsyncSession class in an async function"
     kind, options = _class_and_options(factory, AsyncSession, wanted)

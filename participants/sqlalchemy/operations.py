@@ -147,7 +147,8 @@ class AsyncpgConnection:
         return self
 
     async def start(self) -> None:
-        """Starts the session's transaction. Its savepoint is already set."""
+        """Starts the session's transaction."""
+        await self.block.begin_implicitly()
         self.block.settled = False
 
     async def executemany(self, query: str, rows: Sequence[Sequence[Any]]) -> int | None:
@@ -320,6 +321,7 @@ class _Cursor:
     async def execute(self, sql: str, parameters: Any = ()) -> int:
         if sql.startswith("SET NAMES"):
             return 0
+        await self._connection.block.begin_implicitly()
         if (nested := NESTED.fullmatch(sql)) is not None:
             await self._connection.block.run_nested(nested[1], nested[2])
             return 0

@@ -3,10 +3,14 @@
 SQLAlchemy begins a transaction in the database only with its first statement. That is too late here: the operation may
 already have published an event, used the branch directly, or opened another session. So each savepoint is set at once:
 when the block begins, in `begin()` and `begin_nested()`, and after each commit or rollback.
+
+Version 0.2.0 set its only savepoint at the session's first statement, so `session.rollback()` kept the block's earlier
+writes. Programs may rely on that, so the kind of session that 0.2.0 offered still keeps them (`spares_earlier_writes`).
 """
 
 import re
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -111,6 +115,12 @@ class SessionBlock:
         """At the beginning of the block, or at the session's last commit or rollback."""
         self._explicit: Any = None
         """At `session.begin()`: its rollback keeps what the block did earlier."""
+        self._implicit: Any = None
+        """At the session's first statement, if there are earlier writes that its rollback must keep."""
+        self._has_sent_sql = False
+        """The session has sent a statement in its current transaction."""
+        self.spares_earlier_writes = False
+        """Set for an async session without a factory. An exception that leaves the block still undoes everything."""
         self._nested: dict[str, Any] = {}
         """Those of `session.begin_nested()`, by SQLAlchemy's names, which are not unique across sessions."""
         self.ending = False
@@ -155,11 +165,11 @@ class SessionBlock:
     def close(self) -> None:
         """Ends the block without a statement. Its savepoints, if any are left, end with the branch."""
         self.ending = self.is_closed = True
-        self._start = self._explicit = None
+        self._start = self._explicit = self._implicit = None
 
     async def begin(self) -> None:
         """Sets the savepoint to which a rollback returns."""
-        self._start = None
+        self._start, self._has_sent_sql = None, False
         if not self.ending:
             self._start = await self._savepoints.create()
 
@@ -168,6 +178,20 @@ class SessionBlock:
         if self._start is not None:
             self._forget_inner()
             self._explicit = await self._savepoints.create()
+
+    async def begin_implicitly(self) -> None:
+        """Call this before the first statement of the session's transaction. Later calls do nothing."""
+        if not self._has_sent_sql and self._has_writes_to_spare():
+            # If a statement has failed, the next one reports that, and only a rollback to `_start` can recover.
+            with suppress(Exception):
+                self._implicit = await self._savepoints.create()
+        self._has_sent_sql = True
+
+    def _has_writes_to_spare(self) -> bool:
+        """Events alone are not spared: they usually announce the objects that the session is about to flush."""
+        if not self.spares_earlier_writes or self.ending or self._start is None or self._explicit is not None:
+            return False
+        return not all(each.is_event for each in self.guard.undoable_writes(self._start[1]))
 
     async def commit(self) -> None:
         """Keeps the work so far, even if the block fails later. The branch as a whole can still abort."""
@@ -183,7 +207,9 @@ class SessionBlock:
 
     async def rollback(self) -> None:
         """Undoes the session's transaction."""
-        savepoint = self._explicit or self._start
+        await self.begin_implicitly()
+        implicit = None if self.ending else self._implicit
+        savepoint = self._explicit or implicit or self._start
         if self.is_session_closing and savepoint is not None:
             if await self._end_read_only(savepoint):
                 return
@@ -192,8 +218,13 @@ class SessionBlock:
         explicit, self._explicit = self._explicit, None
         if explicit is not None:
             await self._return_to(explicit)
-            return
-        await self.undo()
+        elif implicit is not None:
+            self._implicit = None
+            await self._return_to(implicit)
+            if not self.is_session_closing:
+                self.guard.note_spared_writes(self._start[1])
+        else:
+            await self.undo()
 
     async def _end_read_only(self, savepoint: tuple[Any, int]) -> bool:
         """Ends the transaction of a closing session that has only read. Returns False if it needs a full rollback.
@@ -268,8 +299,9 @@ class SessionBlock:
 
     def _forget_inner(self) -> None:
         """The savepoint that is about to end takes these with it."""
-        for savepoint in (self._explicit, *self._nested.values()):
+        for savepoint in (self._explicit, self._implicit, *self._nested.values()):
             if savepoint is not None:
                 self._savepoints.forget(savepoint)
-        self._explicit = None
+        self._explicit = self._implicit = None
+        self._has_sent_sql = False
         self._nested.clear()

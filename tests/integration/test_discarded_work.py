@@ -10,6 +10,7 @@ import asyncpg
 import pytest
 from sqlalchemy import text
 from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import AsyncSession
 
 from outlast import Refuse
 from outlast.participants.calls import dropped_generators, running
@@ -314,7 +315,7 @@ async def test_a_block_may_continue_in_another_task(bench):
 @on("postgres")
 async def test_a_session_may_be_committed_in_a_subtask_and_then_rolled_back(bench):
     async def function(branch):
-        async with branch.session() as session:
+        async with branch.session(AsyncSession) as session:
             await session.execute(text(PAY))
             await asyncio.create_task(session.commit())
             await pay(branch)

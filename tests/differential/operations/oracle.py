@@ -54,7 +54,7 @@ class Oracle:
         self._operations = operations = Operations()
 
         async def run_async(branch):
-            self._interpreter = database.interpreter(branch)
+            self._interpreter = database.interpreter(branch, _join if database.is_async else None)
             return await self._interpreter.run(self._program)
 
         async def run_async_afterwards(branch, done):
@@ -181,6 +181,11 @@ class Oracle:
 
     async def _events(self, query):
         return [(topic, key, json.loads(data)) for topic, key, data in await self._database.rows(query)]
+
+
+async def _join(session):
+    """The counterpart of `PlainBranch.join`. tests/integration/test_earlier_writes.py covers programs without it."""
+    await session.sync_session.block.begin_implicitly()
 
 
 def _payload(name, **arguments):

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from sqlalchemy import JSON, Engine, event, select, text, update
 from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Mapped, mapped_column, sessionmaker
 
 from outlast.coordinator.protocol.messages import Acked, Prepared, ReadOnly
@@ -92,7 +93,7 @@ async def roll_back(branch: Any, sql: str) -> None:
 @operations.operation("publish twice")
 async def publish_twice(branch: Any, writes: bool) -> None:
     """Rolls back an event, and perhaps a statement, before the session itself has done anything."""
-    async with branch.session() as session:
+    async with branch.session(AsyncSession) as session:
         branch.publish("account.changed", "ann", {"attempt": 1})
         if writes:
             await branch.execute("UPDATE account SET balance = 0")
