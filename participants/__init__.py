@@ -4,6 +4,7 @@
     manager         the interface of a resource manager: it takes batches of messages and returns durable answers
     operations      the registry of named operations, which are the only code that a payload can invoke
     registered      one registered function: converts its arguments, and matches it with its compensation
+    new_conversions warns if a function from version 0.2.0 now receives converted arguments
     typed           the attributes and types of a registered function, for typed calls
     calls/          runs one operation, and checks that its work happened inside its branch
     settings        the settings of a participant's server

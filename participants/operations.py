@@ -86,6 +86,7 @@ from .calls.wrappers import is_async_object, name_of, warn_if_decorated_later
 from .events.event import EventKey as EventKey  # noqa: PLC0414  # likewise
 from .failed_operations import remember
 from .manager import BranchId
+from .new_conversions import warn_of_new_conversions
 from .registered import After as After  # noqa: PLC0414  # likewise
 from .registered import RegisteredFunction
 from .tracebacks import log_exception
@@ -125,6 +126,8 @@ class Operations:
         """The handlers that accept batches, by the name of the operation that carries a batch."""
         self._used_in_2pc: set[str] = set()
         """The operations with outside effects whose use in a two-phase commit has been logged."""
+        self._registered_as_in_0_2: set[str] = set()
+        """The operations whose code may have been written for version 0.2.0 (see `new_conversions`)."""
         self._unchecked: list[Callable[..., Any]] = []
         """The functions whose outer decorators are checked when the next payload arrives."""
         self.may_reserve = False
@@ -158,7 +161,11 @@ class Operations:
 
         def register(function: Callable[..., Any]) -> Any:
             chosen = name if isinstance(name, str) else name_of(function)
-            return self._register(declaration_of(self._participant, chosen, function), function, undo_refused)
+            registered = self._register(declaration_of(self._participant, chosen, function), function, undo_refused)
+            if isinstance(name, str) and not self._participant:
+                self._registered_as_in_0_2.add(name)
+                warn_of_new_conversions(self._operations[name])
+            return registered
 
         return register(name) if callable(name) else register
 
@@ -211,6 +218,8 @@ class Operations:
                 f"the handler of {topic!r}", topic, self._adapted(function), self._threads, hears=True
             )
             self._operations[topic].first_parameter = FirstParameter(topic, function)
+            if not self._participant:
+                warn_of_new_conversions(self._operations[topic])
             self._unchecked.append(function)
             if batch:
                 self._batched[batch_operation(topic)] = self._operations[topic]
@@ -278,6 +287,8 @@ class Operations:
                 )
             operation.after[what] = operation.followed_by(what, self._adapted(function), self._threads)
             operation.add_result_type(operation.after[what].done.hint)
+            if name in self._registered_as_in_0_2:
+                warn_of_new_conversions(operation.after[what])
             self._unchecked.append(function)
             self.may_reserve = self.may_reserve or operation.reserves
             return function

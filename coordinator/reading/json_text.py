@@ -23,7 +23,7 @@ from uuid import UUID
 import msgspec
 
 from .table_models import load_expired
-from .web_forms import warn_of_repeated_fields
+from .web_forms import warn_of_django_form, warn_of_repeated_fields
 
 
 class Malformed(ValueError):
@@ -463,6 +463,7 @@ def _fields_of(mapping: Any) -> dict[Any, Any]:
     _require_unique_labels(mapping)
     items = dict(mapping.items())
     warn_of_repeated_fields(mapping, items)
+    warn_of_django_form(mapping)
     return items
 
 

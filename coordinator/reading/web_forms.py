@@ -5,8 +5,9 @@ This is a warning and not an error, because some forms repeat a field on purpose
 """
 
 import logging
+import sys
 from collections.abc import Iterable
-from functools import lru_cache
+from functools import cache, lru_cache
 
 _log = logging.getLogger(__name__)
 
@@ -23,6 +24,21 @@ def warn_of_repeated_fields(form: object, names: Iterable[object]) -> None:
     repeated = next((name for name in names if len(values_of(name)) > 1), None)
     if repeated is not None:
         _warn_once(kind.__name__, method, str(repeated)[:100])
+
+
+def warn_of_django_form(form: object) -> None:
+    """Logs a warning if `form` is a Django `QueryDict`, for which a receiver may expect lists, as 0.2.0 sent them."""
+    datastructures = sys.modules.get("django.utils.datastructures")
+    if isinstance(form, getattr(datastructures, "MultiValueDict", ())):
+        _warn_of_last_values()
+
+
+@cache
+def _warn_of_last_values() -> None:
+    _log.warning(
+        "a Django form (QueryDict) is sent with the last value of each field, whereas version 0.2.0 sent a list for "
+        "each field. If the receiver expects lists, send dict(form.lists()). Otherwise, send form.dict()"
+    )
 
 
 @lru_cache(maxsize=256)

@@ -155,6 +155,7 @@ def undone(operations, text):
 @pytest.mark.parametrize(("hint", "value"), VALUES, ids=lambda each: str(each)[:30])
 def test_every_result_can_be_read_as_an_argument_and_as_done(hint, value, caplog):
     operations, text = echoing(hint), result_of(value).decode()
+    caplog.clear()  # see test_new_conversions.py
     assert repr(operations.run(None, payload(text))) == repr(value)
     assert repr(undone(operations, text)) == repr((value, value))
     assert caplog.records == []

@@ -18,6 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import create_model
 
+from outlast.coordinator.reading import web_forms
 from outlast.coordinator.reading.json_text import (
     GivenTwice,
     Malformed,
@@ -375,6 +376,18 @@ def test_a_web_form_is_written_as_the_standard_library_writes_it():
         assert json.loads(json_of(form)) == json.loads(json.dumps(form)) == {"name": "Ann"}
 
 
+def test_a_django_form_is_reported_once_because_version_0_2_sent_lists(caplog):
+    from django.utils.datastructures import MultiValueDict
+
+    web_forms._warn_of_last_values.cache_clear()
+    form = MultiValueDict({"name": ["Ann"]})
+    assert json.loads(json_of([form.dict(), dict(form.lists())])) == [{"name": "Ann"}, {"name": ["Ann"]}]
+    assert not caplog.messages
+    json_of([form, form])
+    (warning,) = caplog.messages
+    assert "version 0.2.0 sent a list for each field" in warning
+
+
 def test_a_web_form_that_loses_values_is_reported_once(caplog):
     from django.utils.datastructures import MultiValueDict
     from multidict import MultiDict as AiohttpMultiDict
@@ -387,6 +400,7 @@ def test_a_web_form_that_loses_values_is_reported_once(caplog):
             form.appendlist(name, value)
         return form
 
+    json_of(MultiValueDict())  # the first Django form causes a warning of its own
     for number, kind in enumerate((django_form, MultiDict, FormData, AiohttpMultiDict)):
         caplog.clear()
         field = f"seats_{number}"
