@@ -6,6 +6,7 @@ that relies on this can now give a wrong result without failing: `str(user) in b
 
 import logging
 import typing
+from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from types import NoneType
 from typing import Any, Final
@@ -19,6 +20,7 @@ _log = logging.getLogger(__name__)
 _JSON_TYPES: Final = (str, int, float, bool, dict, list, NoneType, Any, object)
 _PARAMETER_TYPES: Final = (*_JSON_TYPES, Decimal)
 """Version 0.2.0 refused to register a function with any other kind of parameter."""
+_UNCHECKED: Final = (typing.TypeVar, typing.ForwardRef)
 
 
 def warn_of_new_conversions(function: RegisteredFunction) -> None:
@@ -39,20 +41,29 @@ def warn_of_new_conversions(function: RegisteredFunction) -> None:
         )
 
 
-def _stays_json(hint: Any, seen: tuple[Any, ...] = ()) -> bool:
-    """Whether converting a value to `hint` at most validates it. seen: the enclosing types, for recursive ones."""
+def _stays_json(hint: Any, seen: tuple[type, ...] = ()) -> bool:
+    """Whether converting a value to `hint` at most validates it. seen: the enclosing TypedDicts, which may recur."""
     for member in bare_types(hint):
         kind, parts = class_of(member), typing.get_args(member)
-        if member in seen or (kind is typing.Literal and all(type(each) in _JSON_TYPES for each in parts)):
+        if kind in seen or isinstance(member, _UNCHECKED):
             continue
-        if typing.is_typeddict(kind):
-            parts = tuple(field.hint for field in (fields_in(member) or {}).values())
-        elif kind not in _JSON_TYPES or (kind is dict and parts and not _is_string(parts[0])):
-            return False
-        if not all(_stays_json(part, (*seen, member)) for part in parts):
+        if kind is typing.Literal:
+            stays = all(type(each) in _JSON_TYPES for each in parts)
+        elif typing.is_typeddict(kind):
+            stays = all(_stays_json(field.hint, (*seen, kind)) for field in (fields_in(member) or {}).values())
+        elif kind in (dict, Mapping) and parts:
+            stays = _is_string(parts[0]) and _stays_json(parts[-1], seen)
+        else:
+            stays = kind in (*_JSON_TYPES, Mapping, Sequence) and all(_stays_json(part, seen) for part in parts)
+        if not stays:
             return False
     return True
 
 
 def _is_string(key: Any) -> bool:
-    return all(each in (str, Any) or class_of(each) is typing.Literal for each in bare_types(key))
+    return all(
+        all(type(value) is str for value in typing.get_args(each))
+        if class_of(each) is typing.Literal
+        else each in (str, Any)
+        for each in bare_types(key)
+    )

@@ -42,9 +42,9 @@ _LOST_COMMIT: Final = (
     " SQLALCHEMY`"
 )
 _SPARED: Final = (
-    "may have kept work that it meant to undo: session.rollback() did not undo the writes and events that were made"
-    " directly on the branch before the session's first statement. To undo them too, pass an async_sessionmaker to"
-    " branch.session(). To keep them without this alarm, call session.commit() after them"
+    "may have kept work that it meant to undo: session.rollback() did not undo the work that was done"
+    " directly on the branch before the session's first statement. To undo it too, pass an async_sessionmaker to"
+    " branch.session(). To keep it without this alarm, call session.commit() after it"
 )
 
 
@@ -105,7 +105,12 @@ class RollbackGuard:
 
     def leave(self) -> None:
         """Call this when the block's body has ended."""
+        self._block.is_ending = not self._block.is_left
         self._block.is_left = True
+
+    def end(self) -> None:
+        """Call this after the last commit or rollback of the block's session."""
+        self._block.is_ending = False
 
     async def wait_to_use_branch(self) -> None:
         """Lets the cleanup of dropped generators finish first."""
@@ -177,10 +182,8 @@ class RollbackGuard:
         A nested session has ended with a commit, and another task is not part of the block. Their work should survive.
         """
         own = [each for each in self.undoable_writes(position) if each.session is self._block]
-        statements = [each for each in own if not each.is_event]
-        # A statement that is not certain to write is most likely a lock, and keeping a lock is harmless.
-        if (call := call_of(self._branch)) is not None and statements and any(each.is_certain for each in own):
-            call.history.spared_at = call.history.spared_at or statements[0].position
+        if (call := call_of(self._branch)) is not None and own:
+            call.history.spared_at = call.history.spared_at or own[0].position
 
     def note_commit(self, position: int) -> None:
         """Records that the function has committed the block's session, whose savepoint was at `position`."""

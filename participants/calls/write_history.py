@@ -19,11 +19,13 @@ from .task_tree import AnyTask
 class Block:
     """The identity of a block.
 
+    is_ending: the block's body has been left, but its session may still flush.
     workers: tasks that are older than the block, and to which it may hand its work.
-    is_idle: for a session, tells whether it has committed, and has changed nothing since.
+    is_idle: for a session, tells whether it has committed or rolled back, and has changed nothing since.
     """
 
     is_left: bool = False
+    is_ending: bool = False
     workers: WeakSet[AnyTask] = field(default_factory=WeakSet)
     is_idle: WeakMethod[Callable[[], bool]] | None = None
 
@@ -33,8 +35,8 @@ class Block:
         if self not in blocks:
             entered_blocks.set((*(each for each in blocks if not each.is_left), self))
 
-    def has_just_committed(self) -> bool:
-        """Whether the block has a session that has committed, and has changed nothing since."""
+    def is_between_transactions(self) -> bool:
+        """Whether the block has a session that has committed or rolled back, and has changed nothing since."""
         return self.is_idle is not None and (is_idle := self.is_idle()) is not None and is_idle()
 
 
@@ -46,7 +48,8 @@ entered_blocks: Final[ContextVar[Blocks]] = ContextVar("outlast_entered_blocks",
 
 def innermost_session(blocks: Blocks) -> Block | None:
     """The innermost of `blocks` that is open and has a session."""
-    return next((each for each in reversed(blocks) if not each.is_left and each.is_idle is not None), None)
+    sessions = (each for each in reversed(blocks) if each.is_idle is not None)
+    return next((each for each in sessions if each.is_ending or not each.is_left), None)
 
 
 @dataclass(slots=True, eq=False)
@@ -80,8 +83,8 @@ class Writes(NamedTuple):
     loss: describes the rollback that has undone them, if the function may expect to keep them.
     is_event: they only publish events.
     is_committed: the function has called `session.commit()` to keep them.
-    session: the innermost session's block that was open around the code that made them.
-    follows_commit: they were made directly on the branch, between that session's commit and its next change.
+    session: if they were made directly on the branch, the innermost session's block that was open around them.
+    is_between_transactions: they were made between that session's commit or rollback and its next change.
     job: the job that has made them, if any (see `pool_jobs`).
     """
 
@@ -92,7 +95,7 @@ class Writes(NamedTuple):
     is_event: bool = False
     is_committed: bool = False
     session: Block | None = None
-    follows_commit: bool = False
+    is_between_transactions: bool = False
     job: Job | None = None
 
 

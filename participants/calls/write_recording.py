@@ -71,10 +71,10 @@ def note_write(branch: object, *, is_certain: bool = True, is_event: bool = Fals
 
 def _current_writes(call: RunningCall, *, is_certain: bool, is_direct: bool, is_event: bool = False) -> Writes:
     position, blocks, job = call.history.position, running_blocks(call), current_job(call)
-    session = innermost_session((() if job is None else job.blocks) + entered_blocks.get())
-    follows_commit = is_direct and session is not None and session.has_just_committed()
+    session = innermost_session((() if job is None else job.blocks) + entered_blocks.get()) if is_direct else None
+    is_idle = session is not None and session.is_between_transactions()
     return Writes(
-        position, blocks, is_certain, is_event=is_event, session=session, follows_commit=follows_commit, job=job
+        position, blocks, is_certain, is_event=is_event, session=session, is_between_transactions=is_idle, job=job
     )
 
 

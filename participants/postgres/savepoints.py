@@ -29,13 +29,21 @@ _KEYWORD: Final = re.compile(r"\b(?:savepoint|rollback|release)\b")
 class Savepoint:
     """A savepoint that `branch.transaction()` or a session has set.
 
+    number: its position in the order in which the branch's savepoints were set.
     event_count: how many events were published before it.
+    query_count: how many statements the connection had run when it was set.
     may_be_gone: SQL of the operation may have removed it, by ending an earlier savepoint.
     """
 
-    name: str
+    number: int
     event_count: int
+    query_count: int
     may_be_gone: bool = False
+
+    @property
+    def name(self) -> str:
+        """Its name in SQL."""
+        return f"outlast_{self.number}"
 
 
 class Savepoints:
@@ -54,9 +62,24 @@ class Savepoints:
     async def create(self) -> Savepoint:
         """Sets a savepoint whose name is unique in the branch."""
         self._note_savepoint_statement()
-        savepoint = Savepoint(f"outlast_{next(self._numbers)}", len(self._events))
+        savepoint = Savepoint(next(self._numbers), len(self._events), self._query_count() + 1)
         await self._connection().execute(f"SAVEPOINT {savepoint.name}")
         self._open.append(savepoint)
+        return savepoint
+
+    async def create_implicit(self, start: Savepoint, *, has_writes: bool) -> Savepoint | None:
+        """Sets a savepoint that protects the statements since `start`. Returns None if there are none.
+
+        It is not tracked, so it ends with any earlier savepoint, and a rollback to it then fails.
+        has_writes: those statements are known to include writes, so their events are protected too.
+        """
+        # The count includes what Outlast does not recognize, such as SET LOCAL or the run of a prepared statement.
+        if not has_writes and self._query_count() == start.query_count:
+            return None
+        savepoint = await self.create()
+        self.forget(savepoint)
+        if not has_writes:
+            savepoint.event_count = start.event_count
         return savepoint
 
     async def release(self, savepoint: Savepoint, *, strict: bool = False) -> None:
@@ -74,7 +97,7 @@ class Savepoints:
 
     async def roll_back(self, savepoint: Savepoint) -> None:
         """Undoes the work and the events since `savepoint`, and releases it. Later savepoints move to this point."""
-        later = self._open[self._open.index(savepoint) + 1 :]
+        later = self._set_after(savepoint)
         self.forget(savepoint)
         del self._events[savepoint.event_count :]
         for each in later:
@@ -84,13 +107,14 @@ class Savepoints:
 
     async def undo_queries(self, savepoint: Savepoint) -> None:
         """Undoes the statements since `savepoint`, but keeps the events and all savepoints."""
-        later = self._open[self._open.index(savepoint) + 1 :]
+        later = self._set_after(savepoint)
         undo = f"ROLLBACK TO SAVEPOINT {savepoint.name}"
         await self._connection().execute("; ".join([undo, *(f"SAVEPOINT {each.name}" for each in later)]))
 
     def forget(self, savepoint: Savepoint) -> None:
         """Stops tracking a savepoint that nobody will use again."""
-        self._open.remove(savepoint)
+        if savepoint in self._open:
+            self._open.remove(savepoint)
 
     @asynccontextmanager
     async def lifted(self) -> AsyncIterator[None]:
@@ -124,6 +148,12 @@ class Savepoints:
         kept = await self._connection().fetchval(f"SELECT current_setting('{_EVENT_COUNT}', true)")
         del self._events[int(kept or 0) : count]
         return result
+
+    def _set_after(self, savepoint: Savepoint) -> list[Savepoint]:
+        return [each for each in self._open if each.number > savepoint.number]
+
+    def _query_count(self) -> int:
+        return int(self._connection()._protocol.queries_count)  # noqa: SLF001  # asyncpg's own pool reads it too
 
     def _note_savepoint_statement(self) -> None:
         connection = self._connection()

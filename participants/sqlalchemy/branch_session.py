@@ -95,7 +95,7 @@ class BranchSession(Session):
         return bool(self.new or self.deleted or any(map(self.is_modified, self.dirty)))
 
     def _is_idle(self) -> bool:
-        """Whether nothing has changed since a commit. Another thread may call this, so it examines no object."""
+        """Whether nothing has changed since a commit or rollback. Any thread may ask, so this examines no object."""
         if not self.block.is_between_transactions():
             return False
         return not (self.identity_map.check_modified() or self.new or self.deleted)

@@ -161,5 +161,8 @@ class _Savepoints:
     async def roll_back(self, savepoint: Any) -> None:
         self._savepoints.roll_back(savepoint)
 
+    async def create_implicit(self, start: Any, *, has_writes: bool) -> None:
+        """Only async sessions need this, and SQLite has none."""
+
     async def undo_queries(self, savepoint: Any) -> None:
         """A query cannot write on SQLite."""

@@ -265,6 +265,9 @@ class _MariaDbSavepoints:
     async def create(self) -> tuple[int, int]:
         return self._branch.writes, len(self._branch.events)
 
+    async def create_implicit(self, _start: object, /, *, has_writes: bool) -> tuple[int, int] | None:
+        return await self.create() if has_writes else None
+
     async def roll_back(self, savepoint: tuple[int, int]) -> None:
         writes, event_count = savepoint
         del self._branch.events[event_count:]

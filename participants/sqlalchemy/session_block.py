@@ -41,6 +41,15 @@ _WRITE_AFTER_COMMIT_LOST: Final = (
     "wrote directly on the branch after session.commit() and then rolled back the session, which undid that write: to"
     " keep it, call session.commit() after it. To have it roll back with the session, run it with session.execute()"
 )
+_EVENT_OF_ROLLBACK_LOST: Final = (
+    "published an event after session.rollback() and then rolled back the session again, which discarded the event: to"
+    " keep it, call session.commit() after it. If the event belongs to the next transaction, publish it after that"
+    " transaction's changes"
+)
+_EARLIER_WRITES_LOST: Final = (
+    "rolled back a session, which also undid the writes that preceded the session's first statement: to keep them, call"
+    " session.commit() after them. To undo them without this alarm, pass an async_sessionmaker to branch.session()"
+)
 _LOST_AFTER_COMMIT: Final = (
     "rolled back a branch.session() block after a second session had committed on the block's connection, which also"
     " undid that commit: pass your sessionmaker to branch.session() instead of binding a second session"
@@ -52,6 +61,14 @@ class Savepoints(Protocol):
 
     async def create(self) -> Any:
         """Sets a savepoint, and returns it."""
+        ...
+
+    async def create_implicit(self, start: Any, /, *, has_writes: bool) -> Any:
+        """Sets a savepoint that protects the statements since `start`, or returns None if none is needed.
+
+        It ends with any earlier savepoint, and a rollback to it then raises an exception.
+        has_writes: those statements are known to include writes, so their events are protected too.
+        """
         ...
 
     async def release(self, savepoint: Any) -> None:
@@ -80,6 +97,13 @@ class _GuardedSavepoints:
     async def create(self) -> tuple[Any, int]:
         await self._guard.wait_to_use_branch()
         return await self._savepoints.create(), self._guard.note_savepoint()
+
+    async def create_implicit(self, guarded: tuple[Any, int], *, has_writes: bool) -> tuple[Any, int] | None:
+        start, position = guarded
+        await self._guard.wait_to_use_branch()
+        if (savepoint := await self._savepoints.create_implicit(start, has_writes=has_writes)) is None:
+            return None
+        return savepoint, self._guard.note_savepoint() if has_writes else position
 
     async def release(self, guarded: tuple[Any, int]) -> None:
         savepoint, _ = guarded
@@ -116,7 +140,9 @@ class SessionBlock:
         self._explicit: Any = None
         """At `session.begin()`: its rollback keeps what the block did earlier."""
         self._implicit: Any = None
-        """At the session's first statement, if there are earlier writes that its rollback must keep."""
+        """At the session's first statement, if there are earlier statements that its rollback must keep."""
+        self._has_earlier_writes = False
+        """Those statements are known to include writes."""
         self._has_sent_sql = False
         """The session has sent a statement in its current transaction."""
         self.spares_earlier_writes = False
@@ -128,6 +154,8 @@ class SessionBlock:
         self.settled = False
         """The session's current transaction has been committed or rolled back here."""
         self.commits = 0
+        self._was_rolled_back = False
+        """The session's latest transaction has ended in a rollback."""
         self.commit_skipped = False
         """The operation has called `session.commit()` without `await` since the last commit."""
         self.commit_lost = False
@@ -145,9 +173,9 @@ class SessionBlock:
         self.is_closed = False
 
     def is_between_transactions(self) -> bool:
-        """Whether the session has committed, and has neither begun a transaction explicitly nor changed a row since."""
-        call = self.guard.call
-        if call is None or not self.commits or self._start is None or self._explicit is not None or self._nested:
+        """Whether the session has ended a transaction, and has neither called `begin()` nor changed a row since."""
+        call, has_ended_one = self.guard.call, self.commits or self._was_rolled_back
+        if call is None or not has_ended_one or self._start is None or self._explicit is not None or self._nested:
             return False
         return not call.history.has_changed_rows(self._start[1])
 
@@ -170,7 +198,9 @@ class SessionBlock:
     async def begin(self) -> None:
         """Sets the savepoint to which a rollback returns."""
         self._start, self._has_sent_sql = None, False
-        if not self.ending:
+        if self.ending:
+            self.guard.end()
+        else:
             self._start = await self._savepoints.create()
 
     async def begin_explicitly(self) -> None:
@@ -181,17 +211,14 @@ class SessionBlock:
 
     async def begin_implicitly(self) -> None:
         """Call this before the first statement of the session's transaction. Later calls do nothing."""
-        if not self._has_sent_sql and self._has_writes_to_spare():
-            # If a statement has failed, the next one reports that, and only a rollback to `_start` can recover.
-            with suppress(Exception):
-                self._implicit = await self._savepoints.create()
-        self._has_sent_sql = True
-
-    def _has_writes_to_spare(self) -> bool:
-        """Events alone are not spared: they usually announce the objects that the session is about to flush."""
-        if not self.spares_earlier_writes or self.ending or self._start is None or self._explicit is not None:
-            return False
-        return not all(each.is_event for each in self.guard.undoable_writes(self._start[1]))
+        is_first, self._has_sent_sql = not self._has_sent_sql, True
+        if not (is_first and self.spares_earlier_writes) or self.ending or self._explicit or self._start is None:
+            return
+        # Events alone are not spared: they usually announce the objects that the session is about to flush.
+        self._has_earlier_writes = not all(each.is_event for each in self.guard.undoable_writes(self._start[1]))
+        # If a statement has failed, the next one reports that, and only a rollback to `_start` can recover.
+        with suppress(Exception):
+            self._implicit = await self._savepoints.create_implicit(self._start, has_writes=self._has_earlier_writes)
 
     async def commit(self) -> None:
         """Keeps the work so far, even if the block fails later. The branch as a whole can still abort."""
@@ -202,29 +229,50 @@ class SessionBlock:
                 self.guard.note_commit(self._start[1])
             self.settled, self.commit_skipped, self.second_session_committed = True, False, False
             self.commits += 1
+            self._was_rolled_back = False
             self.lost_by_close = None  # a subclass may commit in its close()
             await self.begin()
 
     async def rollback(self) -> None:
         """Undoes the session's transaction."""
         await self.begin_implicitly()
-        implicit = None if self.ending else self._implicit
-        savepoint = self._explicit or implicit or self._start
-        if self.is_session_closing and savepoint is not None:
+        if self._explicit is not None or self.ending:
+            await self._end_transaction(self._explicit or self._start)
+            return
+        has_earlier_writes = self._has_earlier_writes
+        if await self._spare_earlier_writes():
+            return
+        await self._end_transaction(self._start)
+        if has_earlier_writes:
+            self.guard.note_possible_loss(_EARLIER_WRITES_LOST)
+
+    async def _spare_earlier_writes(self) -> bool:
+        """Undoes the work since the session's first statement. Returns False if no savepoint is set there."""
+        if self._implicit is None:
+            return False
+        try:
+            await self._end_transaction(self._implicit)
+        except Exception:  # noqa: BLE001  # an enclosing savepoint has ended; any other fault fails the next attempt too
+            return False
+        if not self.is_session_closing:
+            self.guard.note_spared_writes(self._start[1])
+        return True
+
+    async def _end_transaction(self, savepoint: tuple[Any, int] | None) -> None:
+        """Rolls back the session's transaction, which began at `savepoint`."""
+        if savepoint is None:
+            return
+        if self.is_session_closing:
             if await self._end_read_only(savepoint):
                 return
             if self.guard.would_lose_writes(savepoint[1]):
                 self.lost_by_close = LOST_BY_CLOSE
-        explicit, self._explicit = self._explicit, None
-        if explicit is not None:
-            await self._return_to(explicit)
-        elif implicit is not None:
-            self._implicit = None
-            await self._return_to(implicit)
-            if not self.is_session_closing:
-                self.guard.note_spared_writes(self._start[1])
-        else:
+        if savepoint is self._start:
             await self.undo()
+            return
+        if savepoint is self._explicit:
+            self._explicit = None  # the rollback releases it
+        await self._return_to(savepoint)
 
     async def _end_read_only(self, savepoint: tuple[Any, int]) -> bool:
         """Ends the transaction of a closing session that has only read. Returns False if it needs a full rollback.
@@ -264,13 +312,25 @@ class SessionBlock:
         self.commit_lost |= self.commit_skipped
         undoes_commit = self.second_session_committed and self.guard.would_lose_writes(position)
         self.second_session_committed = False
-        undone = self.guard.undoable_writes(position) if self.commits else []
+        loss = self._loss_between_transactions(position)
         await self._savepoints.roll_back(savepoint)
-        if (lost := next((each for each in undone if each.follows_commit and each.is_certain), None)) is not None:
-            loss = _EVENT_OF_COMMIT_LOST if lost.is_event else _WRITE_AFTER_COMMIT_LOST
+        self._was_rolled_back = True
+        if loss is not None:
             self.guard.note_possible_loss(loss, before=position)
         if undoes_commit:
             self.guard.note_possible_loss(_LOST_AFTER_COMMIT, before=position)
+
+    def _loss_between_transactions(self, position: int) -> str | None:
+        """Describes work that a rollback to `position` would undo, although it may belong to the last transaction."""
+        undone = [
+            each for each in self.guard.undoable_writes(position) if each.is_between_transactions and each.is_certain
+        ]
+        if undone and self.commits:
+            lost_event = _EVENT_OF_ROLLBACK_LOST if self._was_rolled_back else _EVENT_OF_COMMIT_LOST
+            return lost_event if undone[0].is_event else _WRITE_AFTER_COMMIT_LOST
+        # A direct write after a rollback is most likely the start of a retry, whereas an event may report the failure.
+        is_event_lost = self._was_rolled_back and any(each.is_event for each in undone)
+        return _EVENT_OF_ROLLBACK_LOST if is_event_lost else None
 
     async def note_loss(self, loss: str) -> None:
         """A coroutine, so that it does not run at the same time as another thread's rollback."""
@@ -303,5 +363,5 @@ class SessionBlock:
             if savepoint is not None:
                 self._savepoints.forget(savepoint)
         self._explicit = self._implicit = None
-        self._has_sent_sql = False
+        self._has_sent_sql = self._has_earlier_writes = False
         self._nested.clear()

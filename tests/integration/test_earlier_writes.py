@@ -2,7 +2,7 @@
 
 import asyncio
 import itertools
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 
 import asyncpg
 import pytest
@@ -19,6 +19,7 @@ pytest_plugins = ["tests.support.postgres", "tests.support.mariadb_fixtures"]
 __all__ = ["bench", "mariadb_bench", "postgres_bench"]
 
 KEPT = "may have kept work that it meant to undo"
+LOST = "also undid the writes that preceded the session's first statement"
 
 
 async def committed(bench, function):
@@ -32,6 +33,8 @@ async def run_steps(branch, session, steps):
         match step:
             case "direct":
                 await branch.execute(PAY)
+            case "fetch":
+                await branch.fetch("SELECT * FROM account")
             case "lock":
                 await branch.fetch("SELECT * FROM account FOR UPDATE")
             case "publish":
@@ -72,9 +75,11 @@ def operation_of(steps, *factory):
         ("direct commit rollback", (1, 0), False),
         ("direct read close", (1, 0), False),
         ("helper read rollback", (1, 0), False),
-        ("lock read rollback", (0, 0), False),
+        ("lock read rollback", (0, 0), True),
         ("lock publish rollback", (0, 1), True),
+        ("helper publish rollback", (1, 1), True),
         ("publish rollback", (0, 0), False),
+        ("fetch publish read rollback", (0, 0), False),
     ],
 )
 async def test_a_rollback_keeps_earlier_writes(bench, caplog, steps, result, is_reported):
@@ -122,7 +127,82 @@ async def test_an_exception_undoes_the_kept_writes_and_cancels_the_alarm(bench, 
 
 
 @on("postgres")
-async def test_a_rollback_recovers_from_a_failed_direct_statement(bench):
+async def test_a_rollback_keeps_statements_that_outlast_does_not_recognize_as_writes(bench):
+    async def work(branch):
+        pay = await branch.prepare(PAY)
+        async with branch.session() as session:
+            await pay.fetch()
+            await run_steps(branch, session, ["duplicate"])
+            await branch.execute("SET LOCAL shop.tenant TO 'tea'")
+            await run_steps(branch, session, ["write", "rollback"])
+            assert await branch.fetchval("SHOW shop.tenant") == "tea"
+
+    assert await committed(bench, work) == (1, 0)
+
+
+@on("postgres")
+async def test_a_nested_sessions_final_flush_is_kept_without_an_alarm(bench, caplog):
+    async def work(branch):
+        async with branch.session() as session:
+            async with branch.session() as inner:
+                (await inner.get_one(Account, "ann")).balance -= 1
+            await session.rollback()
+
+    assert await committed(bench, work) == (1, 0)
+    assert not alarms(caplog)
+
+
+@asynccontextmanager
+async def own_savepoint(branch):
+    await branch.execute("SAVEPOINT own")
+    yield
+    await branch.execute("RELEASE own")
+
+
+@on("postgres")
+@pytest.mark.parametrize("savepoint", [lambda branch: branch.transaction(), own_savepoint], ids=["block", "SQL"])
+@pytest.mark.parametrize(
+    ("before", "inside", "after", "payments", "alarm"),
+    [
+        ("", "direct write", "duplicate", 0, LOST),
+        ("", "direct write", "close", 0, "may have lost work"),
+        ("", "direct duplicate", "", 1, KEPT),
+        ("direct write", "direct", "rollback", 1, KEPT),
+    ],
+)
+async def test_a_rollback_never_keeps_half_of_a_finished_savepoint(
+    bench, caplog, savepoint, before, inside, after, payments, alarm
+):
+    async def work(branch):
+        async with branch.session() as session:
+            await run_steps(branch, session, before.split())
+            async with savepoint(branch):
+                await run_steps(branch, session, inside.split())
+            await run_steps(branch, session, after.split())
+
+    assert await committed(bench, work) == (payments, 0)
+    assert alarm in caplog.text
+
+
+@on("postgres")
+@pytest.mark.parametrize("factory", [(), (async_sessionmaker(),)], ids=["default", "sessionmaker"])
+@pytest.mark.parametrize(
+    ("steps", "events", "is_reported"),
+    [
+        ("duplicate publish duplicate publish", 1, True),
+        ("duplicate publish commit duplicate publish", 2, False),
+        ("duplicate write publish rollback", 0, False),
+    ],
+)
+async def test_losing_the_event_about_an_earlier_rollback_is_reported(
+    bench, caplog, factory, steps, events, is_reported
+):
+    assert await committed(bench, operation_of(steps, *factory)) == (0, events)
+    assert ["rolled back the session again" in each for each in alarms(caplog)] == [True] * is_reported
+
+
+@on("postgres")
+async def test_a_rollback_recovers_from_a_failed_direct_statement(bench, caplog):
     async def work(branch):
         async with branch.session() as session:
             await branch.execute(PAY)
@@ -132,6 +212,7 @@ async def test_a_rollback_recovers_from_a_failed_direct_statement(bench):
         branch.publish("failed", "ann", {})
 
     assert await committed(bench, work) == (0, 1)
+    assert LOST in caplog.text
 
 
 @on("postgres")

@@ -1,5 +1,6 @@
 """A function that is registered as in version 0.2.0 causes a warning if it now receives other types than JSON's."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from decimal import Decimal
 from enum import Enum
@@ -29,10 +30,33 @@ class Price(TypedDict):
     amount: Decimal
 
 
+class Growing[T](TypedDict):
+    inner: Growing[list[T]] | None
+
+
 type Numbers = int | list[Numbers]
 
-CONVERTED = [list[UUID], list[Role] | None, list[bytes], dict[int, int], dict[str, list[Decimal]], list[Price]]
-UNCHANGED = [int, Any, list, list[str], dict[str, list[int | None]], list[Tree], list[Literal["a"]], list[Numbers]]
+CONVERTED = [
+    list[UUID],
+    list[Role] | None,
+    list[bytes],
+    dict[int, int],
+    dict[str, list[Decimal]],
+    list[Price],
+    dict[Literal[1], int],
+]
+UNCHANGED = [
+    int,
+    Any,
+    list,
+    list[str],
+    dict[str, list[int | None]],
+    list[Tree],
+    list[Literal["a"]],
+    list[Numbers],
+    list[Mapping[str, int]],
+    list[Growing[int]],
+]
 
 
 def operation_with(hint):
@@ -52,7 +76,7 @@ def test_converted_items_cause_a_warning(caplog, register, hint):
 @pytest.mark.parametrize("hint", [*UNCHANGED, Decimal], ids=str)
 def test_values_that_arrive_as_before_cause_no_warning(caplog, hint):
     Operations().operation("work")(operation_with(hint))
-    assert not caplog.messages
+    assert "now receives" not in caplog.text
 
 
 @pytest.mark.parametrize("hint", [Receipt, Decimal, UUID | None, *CONVERTED, *UNCHANGED], ids=str)
