@@ -131,6 +131,7 @@ def sqlite_constraints_are_operational_errors(patch):
     ],
     indirect=["check"],
 )
+@pytest.mark.timeout(600)  # a rare fault takes hundreds of programs to find
 def test_generated_programs_catch_a_broken_adapter(check, strategy, break_adapter, monkeypatch):
     break_adapter(monkeypatch)
 
