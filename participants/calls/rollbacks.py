@@ -42,9 +42,9 @@ _LOST_COMMIT: Final = (
     " SQLALCHEMY`"
 )
 _SPARED: Final = (
-    "may have kept work that it meant to undo: session.rollback() did not undo the work that was done"
-    " directly on the branch before the session's first statement. To undo it too, pass an async_sessionmaker to"
-    " branch.session(). To keep it without this alarm, call session.commit() after it"
+    "may have kept work that it meant to undo: session.rollback() did not undo the statements and events on the branch"
+    " that preceded the session's first statement. To undo them too, pass an async_sessionmaker to branch.session(). To"
+    " keep them without this alarm, move them before the block, or call session.commit() before the session's own work"
 )
 
 

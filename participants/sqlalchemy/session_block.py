@@ -48,7 +48,8 @@ _EVENT_OF_ROLLBACK_LOST: Final = (
 )
 _EARLIER_WRITES_LOST: Final = (
     "rolled back a session, which also undid the writes that preceded the session's first statement: to keep them, call"
-    " session.commit() after them. To undo them without this alarm, pass an async_sessionmaker to branch.session()"
+    " session.commit() right after those writes. To undo them without this alarm, pass an async_sessionmaker to"
+    " branch.session()"
 )
 _LOST_AFTER_COMMIT: Final = (
     "rolled back a branch.session() block after a second session had committed on the block's connection, which also"
@@ -154,8 +155,8 @@ class SessionBlock:
         self.settled = False
         """The session's current transaction has been committed or rolled back here."""
         self.commits = 0
-        self._was_rolled_back = False
-        """The session's latest transaction has ended in a rollback."""
+        self._rolled_back_at = 0
+        """The position of the session's latest rollback since its last commit, or 0."""
         self.commit_skipped = False
         """The operation has called `session.commit()` without `await` since the last commit."""
         self.commit_lost = False
@@ -174,10 +175,10 @@ class SessionBlock:
 
     def is_between_transactions(self) -> bool:
         """Whether the session has ended a transaction, and has neither called `begin()` nor changed a row since."""
-        call, has_ended_one = self.guard.call, self.commits or self._was_rolled_back
+        call, has_ended_one = self.guard.call, self.commits or self._rolled_back_at
         if call is None or not has_ended_one or self._start is None or self._explicit is not None or self._nested:
             return False
-        return not call.history.has_changed_rows(self._start[1])
+        return not call.history.has_changed_rows(max(self._start[1], self._rolled_back_at))
 
     def is_unchanged_since_commit(self) -> bool:
         """Whether the session has committed, and neither a write nor `session.begin()` has followed."""
@@ -229,7 +230,7 @@ class SessionBlock:
                 self.guard.note_commit(self._start[1])
             self.settled, self.commit_skipped, self.second_session_committed = True, False, False
             self.commits += 1
-            self._was_rolled_back = False
+            self._rolled_back_at = 0
             self.lost_by_close = None  # a subclass may commit in its close()
             await self.begin()
 
@@ -240,6 +241,9 @@ class SessionBlock:
             await self._end_transaction(self._explicit or self._start)
             return
         has_earlier_writes = self._has_earlier_writes
+        if self._implicit is not None:  # the rollback of an enclosing block may have undone them on purpose
+            earlier = (each for each in self.guard.undoable_writes(self._start[1]) if each.position < self._implicit[1])
+            has_earlier_writes = not all(each.is_event for each in earlier)
         if await self._spare_earlier_writes():
             return
         await self._end_transaction(self._start)
@@ -314,7 +318,7 @@ class SessionBlock:
         self.second_session_committed = False
         loss = self._loss_between_transactions(position)
         await self._savepoints.roll_back(savepoint)
-        self._was_rolled_back = True
+        self._rolled_back_at = self.guard.mark()
         if loss is not None:
             self.guard.note_possible_loss(loss, before=position)
         if undoes_commit:
@@ -326,10 +330,10 @@ class SessionBlock:
             each for each in self.guard.undoable_writes(position) if each.is_between_transactions and each.is_certain
         ]
         if undone and self.commits:
-            lost_event = _EVENT_OF_ROLLBACK_LOST if self._was_rolled_back else _EVENT_OF_COMMIT_LOST
+            lost_event = _EVENT_OF_ROLLBACK_LOST if self._rolled_back_at else _EVENT_OF_COMMIT_LOST
             return lost_event if undone[0].is_event else _WRITE_AFTER_COMMIT_LOST
         # A direct write after a rollback is most likely the start of a retry, whereas an event may report the failure.
-        is_event_lost = self._was_rolled_back and any(each.is_event for each in undone)
+        is_event_lost = self._rolled_back_at and any(each.is_event for each in undone)
         return _EVENT_OF_ROLLBACK_LOST if is_event_lost else None
 
     async def note_loss(self, loss: str) -> None:

@@ -202,6 +202,26 @@ async def test_losing_the_event_about_an_earlier_rollback_is_reported(
 
 
 @on("postgres")
+async def test_a_kept_helper_does_not_hide_the_loss_of_an_event(bench, caplog):
+    assert await committed(bench, operation_of("helper duplicate read publish duplicate")) == (1, 0)
+    assert "rolled back the session again" in caplog.text
+
+
+@on("postgres")
+async def test_writes_that_a_failed_block_has_already_undone_cause_no_alarm(bench, caplog):
+    async def work(branch):
+        async with branch.session() as session:
+            with suppress(LookupError):
+                async with branch.transaction():
+                    await run_steps(branch, session, ["direct", "write"])
+                    raise LookupError
+            await run_steps(branch, session, ["rollback", "write"])
+
+    assert await committed(bench, work) == (1, 0)
+    assert not alarms(caplog)
+
+
+@on("postgres")
 async def test_a_rollback_recovers_from_a_failed_direct_statement(bench, caplog):
     async def work(branch):
         async with branch.session() as session:
