@@ -22,6 +22,7 @@ def state():
 
 def test_an_order_is_placed_once(outlast_cluster, client):
     assert order(client, 2).json() == order(client, 2).json()
+    assert order(client, 3).status_code == 422  # the same order number with different contents
     outlast_cluster.settle()  # waits for the event that issues the tickets
     assert state() == (98, 46_000, 2)
 

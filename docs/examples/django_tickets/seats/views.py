@@ -36,7 +36,7 @@ def place_order(request):
             return JsonResponse({"error": "busy: repeat the request"}, status=503)
         return JsonResponse({"error": error.reason}, status=409)
     except KeyReused:
-        return JsonResponse({"error": "this order number was already used for a different order"}, status=409)
+        return JsonResponse({"error": "this order number was already used for a different order"}, status=422)
     except OutcomeUnknown:
         return JsonResponse({"error": "the outcome is not known yet: repeat the request"}, status=503)
 
