@@ -28,16 +28,16 @@ from enum import Enum
 from pathlib import Path
 from typing import Final
 
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import (
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives import hashes
+lazy from cryptography.hazmat.primitives.asymmetric import ec
+lazy from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
     PrivateFormat,
     load_pem_private_key,
 )
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+lazy from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from outlast.coordinator.config import ConfigError
 from outlast.coordinator.protocol.messages import MAX_CLUSTER_NAME

@@ -21,18 +21,17 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 
-from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
-from cryptography.x509.oid import NameOID
+lazy from cryptography import x509
+lazy from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives.hashes import SHA256
+lazy from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
+lazy from cryptography.x509.oid import NameOID
 
 from .config import ConfigError, NodeConfig, ParticipantFiles, TlsFiles, split_address
 from .reading.file_changes import changed, digests
 from .reading.files import Unusable, refuse_readable_by_all
 from .reading.pem import why_refused
 from .serving.tls import (
-    UNREADABLE,
     URN,
     certificates_in,
     empty_context,
@@ -41,6 +40,7 @@ from .serving.tls import (
     warn_of_end,
     warn_of_intermediates,
 )
+lazy from .reading.certificate_errors import UNREADABLE
 
 _log = logging.getLogger(__name__)
 
@@ -266,6 +266,10 @@ def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
         raise ConfigError(f"{certificate} and {key} cannot be used: {said}") from error
 
 
+type _Certificate = x509.Certificate
+"""A dataclass evaluates its annotations, which would import `cryptography`. An alias is evaluated only on demand."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tls:
     """The TLS contexts of one node, or None where TLS is off. For `participants`, None means the system's CAs.
@@ -284,8 +288,8 @@ class Tls:
     participants: ssl.SSLContext | None = None
     expiry: dict[str, float] = field(default_factory=dict)
     digests: dict[str, bytes] = field(default_factory=dict)
-    authorities: dict[str, frozenset[x509.Certificate]] = field(default_factory=dict)
-    presented: dict[str, x509.Certificate] = field(default_factory=dict)
+    authorities: dict[str, frozenset[_Certificate]] = field(default_factory=dict)
+    presented: dict[str, _Certificate] = field(default_factory=dict)
 
     @staticmethod
     def load(config: NodeConfig, *, now: datetime | None = None) -> Tls:

@@ -13,7 +13,8 @@ from urllib.parse import urlsplit
 
 from cryptography import x509
 
-from outlast.coordinator.serving.tls import UNREADABLE, presented_certificate
+from outlast.coordinator.reading.certificate_errors import UNREADABLE
+from outlast.coordinator.serving.tls import presented_certificate
 
 from ..http_client import Caller, Unreachable
 from .findings import Finding, Severity, date, finding

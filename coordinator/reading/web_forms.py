@@ -2,6 +2,8 @@
 
 A form or query string may repeat a field, as a multiple selection does, but a JSON object keeps one value per name.
 This is a warning and not an error, because some forms repeat a field on purpose, with a hidden default for a checkbox.
+
+A Django form also causes a warning without repeated fields, because version 0.2.0 sent a list for each of its fields.
 """
 
 import logging

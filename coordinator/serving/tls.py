@@ -9,26 +9,17 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final
 
-from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from ..reading.files import Unusable
 from ..reading.pem import why_refused
+lazy from ..reading.certificate_errors import UNREADABLE
 
 _log = logging.getLogger(__name__)
 
 URN: Final = "urn:outlast:"
 """The prefix of the names that `outlast certs` puts in certificates, as in `urn:outlast:CLUSTER:node:n1`."""
-
-UNREADABLE: Final = (
-    ValueError,
-    UnsupportedAlgorithm,
-    x509.DuplicateExtension,
-    x509.InvalidVersion,
-    x509.UnsupportedGeneralNameType,
-)
-"""The exceptions that a bad certificate causes. Certificates are parsed lazily, so any access can raise them."""
 
 _HANDSHAKE_ROUNDS: Final = 4
 """More round trips than a handshake of TLS 1.2 or 1.3 takes."""

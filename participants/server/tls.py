@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from cryptography import x509
+lazy from cryptography import x509
 
 from outlast.coordinator.reading.files import Unusable, refuse_readable_by_all
 from outlast.coordinator.reading.pem import why_refused
@@ -22,7 +22,7 @@ from outlast.coordinator.serving.tls import (
 
 from ..settings import ServerSettings, SettingsError
 
-_presented: Final = WeakKeyDictionary[ssl.SSLContext, x509.Certificate]()
+_presented: Final[WeakKeyDictionary[ssl.SSLContext, x509.Certificate]] = WeakKeyDictionary()
 """The certificate that each context has loaded last, which the context itself cannot report."""
 
 

@@ -340,6 +340,19 @@ def test_only_the_command_that_is_given_is_loaded(words: list[str], modules: set
     assert loaded == {"options", "terminal", *modules}
 
 
+def test_nodes_participants_and_everyday_commands_do_not_import_the_certificate_parser() -> None:
+    code = """if 1:
+        import sys
+        import outlast.cluster.commands.local, outlast.cluster.commands.serve, outlast.cluster.commands.tx
+        import outlast.coordinator.__main__, outlast.participants.shop.__main__
+        print("cryptography.x509" in sys.modules)
+        outlast.coordinator.tls.UNREADABLE
+        print("cryptography.x509" in sys.modules)
+    """
+    said = subprocess.run([sys.executable, "-P", "-c", code], check=True, capture_output=True, text=True).stdout
+    assert said.split() == ["False", "True"]
+
+
 # ------------------------------------------------------------------------------------------------ tx, against a fake
 
 
