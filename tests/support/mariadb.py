@@ -8,8 +8,8 @@ import pytest
 
 from outlast.cluster.lab.servers.mariadb import MariaDbServer
 from outlast.cluster.lab.servers.mysql import MySqlServer
-from outlast.cluster.lab.servers.server import server_folder
 from outlast.cluster.local.process import ProcessTrouble
+from tests.support.database_folders import database_folder
 
 KINDS = ("mariadb", "mysql")
 MYSQL_TEMPLATES = Path(__file__).parents[2] / ".pytest_cache" / "mysql"
@@ -58,7 +58,8 @@ async def connect(server, database):
 
 def new_server(kind="mariadb", **settings) -> MariaDbServer:
     """A server that is not started yet. Skips the test if that kind of server is not installed."""
-    folder, options = server_folder("outlast-mdb-"), {name.replace("_", "-"): value for name, value in settings.items()}
+    folder = database_folder("outlast-mdb-")
+    options = {name.replace("_", "-"): value for name, value in settings.items()}
     try:
         if kind == "mysql":
             return MySqlServer(folder, settings=options, templates=MYSQL_TEMPLATES)

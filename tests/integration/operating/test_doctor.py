@@ -14,12 +14,12 @@ from outlast.cluster.doctor.mariadb import look as look_at_mariadb
 from outlast.cluster.doctor.postgres import look as look_at_postgres
 from outlast.cluster.lab.servers.mariadb import MariaDbServer
 from outlast.cluster.lab.servers.postgres import PostgresServer
-from outlast.cluster.lab.servers.server import server_folder
 from outlast.cluster.local.cluster import LocalCluster
 from outlast.participants.mariadb.names import xid_of
 from outlast.participants.postgres import PostgresManager
 from outlast.participants.server import Participant
 from outlast.participants.settings import ServerSettings
+from tests.support.database_folders import database_folder
 from tests.support.mariadb import connect
 from tests.support.nodes import RunningNode
 from tests.support.participants import ScriptedParticipant, hang, on, saying
@@ -202,7 +202,7 @@ async def test_postgres_without_prepared_transactions_is_healthy_with_a_note(
 ) -> None:
     await node.register("well", null.url)
     assert "note:" not in (await examine.run("doctor", "--url", node.url))[1]
-    server = PostgresServer(server_folder("outlast-pg-"), settings={"max_prepared_transactions": "0"})
+    server = PostgresServer(database_folder("outlast-pg-"), settings={"max_prepared_transactions": "0"})
     try:
         await server.start()
         stock = Participant(PostgresManager(server.dsn(), Operations("stock")), ServerSettings())

@@ -14,7 +14,6 @@ import pytest
 from outlast.cluster.doctor.findings import Report, Status
 from outlast.cluster.doctor.postgres import judge, look
 from outlast.cluster.lab.servers.postgres import PostgresServer
-from outlast.cluster.lab.servers.server import server_folder
 from outlast.coordinator.protocol.messages import Acked, Done, Prepared, ReadOnly
 from outlast.participants.manager import Unavailable
 from outlast.participants.operations import Operations
@@ -24,6 +23,7 @@ from outlast.participants.postgres.checks import identity_of
 from outlast.participants.postgres.dial import Dialer
 from outlast.participants.postgres.dsn import address_of
 from outlast.participants.postgres.names import transaction_name
+from tests.support.database_folders import database_folder
 from tests.support.postgres_bench import UPDATE, bench_on
 from tests.support.prepared_contract import acked
 from tests.support.step_contract import do, undo
@@ -49,8 +49,8 @@ class Pair:
     """A primary and its standby, which commits wait for."""
 
     def __init__(self) -> None:
-        self.primary = PostgresServer(server_folder("outlast-pg-"))
-        self.standby = PostgresServer(server_folder("outlast-pg-"), primary=self.primary)
+        self.primary = PostgresServer(database_folder("outlast-pg-"))
+        self.standby = PostgresServer(database_folder("outlast-pg-"), primary=self.primary)
 
     async def start(self):
         await self.primary.start()
@@ -499,8 +499,8 @@ async def test_a_participant_pauses_while_two_servers_accept_writes(caplog, monk
 async def test_a_second_writable_server_without_a_promotion_is_reported(is_copy, caplog, monkeypatch):
     monkeypatch.setattr(split_brain, "CHECK_EVERY_S", 0.05)
     monkeypatch.setattr("outlast.participants.postgres.dial.SURVEY_S", 60)
-    first = PostgresServer(server_folder("outlast-pg-"))
-    second = PostgresServer(server_folder("outlast-pg-"), primary=first if is_copy else None)
+    first = PostgresServer(database_folder("outlast-pg-"))
+    second = PostgresServer(database_folder("outlast-pg-"), primary=first if is_copy else None)
     try:
         await first.start()
         await first.create_database("test")
