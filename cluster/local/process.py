@@ -10,7 +10,6 @@ All waiting is done by polling. Waiting on a signal or a file descriptor would t
 tests pass processes from loop to loop, and users from command to command.
 """
 
-import asyncio
 import os
 import signal
 import subprocess
@@ -20,8 +19,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
+lazy import asyncio
 
-from outlast.coordinator.config import NODE_VARIABLE
+# Lazy like asyncio, because a watchdog imports this module only for `Identity`.
+lazy from outlast.coordinator.config import NODE_VARIABLE
 
 POLL_S: Final = 0.01
 """Seconds between checks of whether a process has exited."""

@@ -7,7 +7,6 @@ be able to reach the directory and the programs.
 A watchdog (`watch`) stops the server when the process that started it is gone, even after kill -9.
 """
 
-import asyncio
 import contextlib
 import os
 import pwd
@@ -21,6 +20,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
+lazy import asyncio
 
 from ...local.process import Identity, ProcessTrouble, TooLate
 
