@@ -1,6 +1,7 @@
 """The Prometheus metrics that every Outlast process exports: CPU time, memory, open files, version and certificates."""
 
 from collections.abc import Iterator, Mapping
+from functools import cache
 from importlib.metadata import version
 
 from prometheus_client import CollectorRegistry, Info, Metric, ProcessCollector
@@ -11,7 +12,13 @@ from prometheus_client.registry import Collector
 def describe_process(registry: CollectorRegistry) -> None:
     """Add the process metrics to `registry`."""
     ProcessCollector(registry=registry)
-    Info("outlast_build", "The running version of Outlast", registry=registry).info({"version": version("outlast")})
+    Info("outlast_build", "The running version of Outlast", registry=registry).info({"version": _version()})
+
+
+@cache
+def _version() -> str:
+    """Cached, because each lookup searches `sys.path` and parses the package's metadata."""
+    return version("outlast")
 
 
 class CertificateExpiry(Collector):
