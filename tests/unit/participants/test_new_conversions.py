@@ -55,7 +55,7 @@ UNCHANGED = [
     list[Literal["a"]],
     list[Numbers],
     list[Mapping[str, int]],
-    list[Growing[int]],
+    pytest.param(list[Growing[int]], marks=pytest.mark.slow),
 ]
 
 
