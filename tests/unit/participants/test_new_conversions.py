@@ -45,6 +45,7 @@ CONVERTED = [
     list[Price],
     dict[Literal[1], int],
 ]
+CONVERTED_RESULTS = [Receipt, Decimal, UUID | None, *CONVERTED]
 UNCHANGED = [
     int,
     Any,
@@ -79,7 +80,7 @@ def test_values_that_arrive_as_before_cause_no_warning(caplog, hint):
     assert "now receives" not in caplog.text
 
 
-@pytest.mark.parametrize("hint", [Receipt, Decimal, UUID | None, *CONVERTED, *UNCHANGED], ids=str)
+@pytest.mark.parametrize("hint", [*CONVERTED_RESULTS, *UNCHANGED], ids=str)
 def test_a_converted_result_causes_a_warning_for_the_compensation(caplog, hint):
     operations = Operations()
     operations.operation("work")(operation_with(int))
@@ -87,7 +88,7 @@ def test_a_converted_result_causes_a_warning_for_the_compensation(caplog, hint):
     @operations.undo("work")
     def compensate(branch, done: hint): ...
 
-    assert ("the compensation of work now receives done with" in caplog.text) is (hint not in UNCHANGED)
+    assert ("the compensation of work now receives done with" in caplog.text) is (hint in CONVERTED_RESULTS)
 
 
 def test_code_that_needs_a_later_version_causes_no_warning(caplog):
