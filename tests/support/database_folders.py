@@ -1,4 +1,4 @@
-"""Keeps the data of the tests' database servers in memory, if there is room for it.
+"""Keeps the data of the tests' PostgreSQL and MySQL servers in memory, if there is room for it.
 
 The servers spend much of their time creating and syncing files. Tests kill them but never cut the power, so the data
 survives in memory exactly as it would in the page cache. Outlast's own files stay on disk, and so do the benchmarks'.

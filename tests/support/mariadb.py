@@ -8,6 +8,7 @@ import pytest
 
 from outlast.cluster.lab.servers.mariadb import MariaDbServer
 from outlast.cluster.lab.servers.mysql import MySqlServer
+from outlast.cluster.lab.servers.server import server_folder
 from outlast.cluster.local.process import ProcessTrouble
 from tests.support.database_folders import database_folder
 
@@ -58,7 +59,8 @@ async def connect(server, database):
 
 def new_server(kind="mariadb", **settings) -> MariaDbServer:
     """A server that is not started yet. Skips the test if that kind of server is not installed."""
-    folder = database_folder("outlast-mdb-")
+    # In /dev/shm, MariaDB maps its log into memory, so a kill would not lose what the server has failed to flush.
+    folder = server_folder("outlast-mdb-") if kind == "mariadb" else database_folder("outlast-mdb-")
     options = {name.replace("_", "-"): value for name, value in settings.items()}
     try:
         if kind == "mysql":
