@@ -34,17 +34,31 @@ class Listings:
         self._rests_until = 0.0
         self._began = inf
 
-    def under_way_s(self) -> float:
-        """Returns how long the current listing has been running, or 0 if there is none."""
-        return max(0.0, self._loop.time() - self._began)
-
     async def get(self) -> Listed:
         """Returns the prepared branches as of a moment after this call. Raises the manager's exceptions."""
+        # Shielded: others wait for the same listing.
+        return await asyncio.shield(self._scheduled())
+
+    async def get_unless_stalled(self, limit_s: float) -> Listed | None:
+        """Like `get`, but returns None once a listing has been running for `limit_s`, even if it began earlier.
+
+        The pause between listings does not count, because it is no sign of a stalled manager.
+        """
+        listing = self._scheduled()
+        while not listing.done():
+            now = self._loop.time()
+            is_running = self._began <= now
+            starts_at = self._began if is_running else max(now, self._rests_until)
+            if now >= starts_at + limit_s:
+                return None
+            await asyncio.wait([listing], timeout=starts_at + limit_s - now)
+        return listing.result()
+
+    def _scheduled(self) -> asyncio.Task[Listed]:
         if self._next is None:
             self._next = self._loop.create_task(self._list(self._last))
             self._next.add_done_callback(_look_at)
-        # Shielded: others wait for the same listing.
-        return await asyncio.shield(self._next)
+        return self._next
 
     async def _list(self, before: asyncio.Task[Listed] | None) -> Listed:
         if before is not None:

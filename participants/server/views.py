@@ -1,6 +1,5 @@
 """The read-only routes for operators and probes: `GET /branches`, `/events`, `/healthz` and `/metrics`."""
 
-import asyncio
 import time
 from collections.abc import Iterable
 from itertools import islice
@@ -82,13 +81,9 @@ class Views:
             working = sum(_precedes(key.gid, bound) for key in self._intake.under_way)
             found = [each for each in await self._manager.in_doubt() if _precedes(each.gid, bound)]
             return await self._listed(found, len(found), {"working": working, **await self._sagas(request, bound)})
-        # Later callers do not wait again for a listing that has taken too long already.
-        within_s = max(0.0, self._settings.list_within_s - self._listings.under_way_s())
-        try:
-            async with asyncio.timeout(within_s):
-                listed = await self._listings.get()
-        except TimeoutError:
-            # The manager may have stalled, which is when operators need this list most.
+        listed = await self._listings.get_unless_stalled(self._settings.list_within_s)
+        if listed is None:
+            # Operators need this list most when the manager has stalled.
             return await self._listed(self._resolver.watched(), self._resolver.held, {"remembered": True})
         return await self._listed(listed.values(), len(listed), {})
 

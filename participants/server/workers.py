@@ -204,7 +204,8 @@ class _Forwarder:
     @asynccontextmanager
     async def through(self, where: str) -> AsyncIterator[None]:
         """Forwards to the socket at `where` within this context. The socket is missing during a failover."""
-        longest_s = max(self._settings.answer_within_s, self._settings.list_within_s) + _MARGIN_S
+        # `GET /branches` may wait for the listing in progress, and then for its own.
+        longest_s = max(self._settings.answer_within_s, 2 * self._settings.list_within_s) + _MARGIN_S
         async with aiohttp.ClientSession(
             connector=aiohttp.UnixConnector(path=where, limit=0),
             timeout=aiohttp.ClientTimeout(total=longest_s),

@@ -47,6 +47,10 @@ def manager():
     return PostgresManager(DSN, on_postgres)
 
 
-settings = ServerSettings(answer_within_s=0.2, coordinators=tuple(filter(None, [os.environ.get("NODE")])))
+settings = ServerSettings(
+    answer_within_s=0.2,
+    list_within_s=30,  # on a slow machine, a worker would return its cache, which lacks the other worker's branches
+    coordinators=tuple(filter(None, [os.environ.get("NODE")])),
+)
 socket = FOLDER / "shop.sock" if "TOGETHER" in os.environ else None
 application = MountedParticipant(manager, settings=settings, socket=socket).asgi()

@@ -492,6 +492,22 @@ async def test_operators_and_probes_are_answered_while_the_manager_is_stalled():
         assert (status, body["total"]) == (200, 5)
 
 
+async def test_the_pause_between_listings_is_not_mistaken_for_a_stalled_manager():
+    manager, elsewhere = Gated(), []
+
+    async def listed():
+        await asyncio.sleep(0.1)  # so that the next listing starts 0.9 s later
+        return list(elsewhere)
+
+    manager.in_doubt = listed
+    async with serving(manager, list_within_s=0.5) as caller, time_by_turns():
+        assert (await caller.get("/branches"))[1] == {"branches": [], "total": 0}
+        elsewhere.append(InDoubt(gid="shop-1-1", branch="b", prepared_at=1.0))
+        _, body = await caller.get("/branches")
+    assert "remembered" not in body
+    assert [each["gid"] for each in body["branches"]] == ["shop-1-1"]
+
+
 async def test_a_stalled_manager_still_lists_a_reservation_as_one():
     manager = Gated()
     manager.found = [InDoubt(gid="shop-1-1", branch="b", prepared_at=1.0, reserved=True)]
