@@ -19,6 +19,8 @@ from .prepared import PreparedBranch, TransactionStatus, status_of
 from .prepared import judge as judge_branch
 
 _PATIENCE_S: Final = 5.0
+_LISTING_RETRIES: Final = 2
+_LISTING_PAUSE_S: Final = 1.0
 _SHOWN: Final = 200
 _ALARM_REPORTED_FOR_S: Final = 3600.0
 _LAST_S: Final = 253_402_300_799
@@ -33,6 +35,7 @@ class ParticipantFacts:
     """The facts collected from one participant's server.
 
     branches: its prepared branches, or None if it did not list them.
+    cached: whether `branches` comes from its cache, because its database was too slow.
     silent: whether it did not respond at all, as opposed to responding with an error.
     blockers: the holders of locks that branches need. Older versions do not report these.
     unsent: the events that are still in its outbox. Older versions do not report these.
@@ -49,6 +52,7 @@ class ParticipantFacts:
     url: str
     branches: list[dict[str, Any]] | None = None
     total: int = 0
+    cached: bool = False
     blockers: Sequence[dict[str, Any]] = ()
     unsent: Sequence[dict[str, Any]] = ()
     alarms: dict[str, Any] | None = None
@@ -86,7 +90,7 @@ async def look(
 async def _look(caller: Caller, name: str, url: str, cluster: str | None) -> ParticipantFacts:
     facts = ParticipantFacts(name=name, url=url)
     try:
-        answer: ApiResponse = await caller.once("GET", f"{url}/branches", within_s=_PATIENCE_S)
+        answer = await _list_branches(caller, url)
     except Unreachable as error:
         # A server that could not be verified may be healthy: the doctor may just lack the right options.
         facts.trouble, facts.silent = str(error), not isinstance(error, Unverified)
@@ -109,7 +113,7 @@ async def _look(caller: Caller, name: str, url: str, cluster: str | None) -> Par
     if not all(fits(row, _ROW) for row in rows) or (total := whole(total)) is None:
         facts.trouble = "the response to GET /branches contains a malformed branch"
         return facts
-    facts.branches, facts.total = rows, total
+    facts.branches, facts.total, facts.cached = rows, total, _is_cached(answer)
     try:
         health = (await caller.once("GET", f"{url}/healthz", within_s=_PATIENCE_S)).body
     except Unreachable:
@@ -133,6 +137,19 @@ async def _look(caller: Caller, name: str, url: str, cluster: str | None) -> Par
             facts.epoch = (whole(known.get("epoch")) or 0) if isinstance(known, dict) else 0
             facts.database = known["database"] if fits(known, {"database": printable}) else None
     return facts
+
+
+async def _list_branches(caller: Caller, url: str) -> ApiResponse:
+    """Asks again if the list is cached, so that a brief stall of the database is not reported. Raises `Unreachable`."""
+    retries = _LISTING_RETRIES
+    while _is_cached(answer := await caller.once("GET", f"{url}/branches", within_s=_PATIENCE_S)) and retries:
+        retries -= 1
+        await asyncio.sleep(_LISTING_PAUSE_S)
+    return answer
+
+
+def _is_cached(answer: ApiResponse) -> bool:
+    return isinstance(answer.body, dict) and answer.body.get("remembered") is True
 
 
 def _is_age(value: object) -> bool:
@@ -200,6 +217,12 @@ def judge(
             )
         return
     report.seen.append(where)
+    if facts.cached:
+        why = (
+            "it did not list its prepared branches within the participant's list_within_s, so only the branches in "
+            "the participant's cache were examined. Check whether the database is overloaded or has stopped responding"
+        )
+        report.unseen.append(Unseen(where=f"the database of {where}", why=why))
     cut_off = _cut_off(where, facts, cluster, limit_s)
     if cut_off is not None:
         report.findings.append(cut_off)
