@@ -219,6 +219,15 @@ class Client:
             if await self._calls.may_begin_again(made, begin_until_s):
                 await self._wait_for_cleanup(txn, begin_until_s)
                 self.retries.begun_anew += 1
+                if is_long and made == MAX_SEARCHED_ATTEMPTS:
+                    _log.warning(
+                        "the saga with key %r is starting attempt %d, but a repeated call searches only the first %d. "
+                        "To avoid running the saga twice after their keys have expired, repeat it with key=%r",
+                        key,
+                        made + 1,
+                        MAX_SEARCHED_ATTEMPTS,
+                        again,
+                    )
                 with suppress(Overloaded, Unavailable):  # this call has not started the attempt
                     later = await self._begin("/v1/transactions", request, again, wait, until_s, post_until_s)
                     if not (later.aborted and later.retryable):

@@ -170,6 +170,27 @@ async def test_a_long_saga_runs_with_a_warning_if_the_nodes_reject_the_search(cl
     assert "may run again if that key has expired: unknown parameter: key" in caplog.text
 
 
+@pytest.mark.parametrize(("aborted", "warns"), [(19, False), (20, True)])
+async def test_a_long_saga_warns_before_an_attempt_that_the_search_would_miss(
+    client, node, scripted, monkeypatch, caplog, aborted, warns
+):
+    async def at_once(*_):
+        return True
+
+    monkeypatch.setattr(client._calls, "may_begin_again", at_once)
+    submit = partial(client.submit, ORDER, protocol="saga", timeout_s=3 * 86_400)
+    scripted.rule = on("do", LOCKED)
+    gid = (await submit(key=f"order/try-{aborted}", wait="none")).gid
+    expire(node, gid)
+    assert (await client.get(gid, wait="ended")).retryable
+    scripted.rule = honest
+    txn = await submit(key="order", tries=30)
+    assert (txn.committed, txn.key) == (True, f"order/try-{aborted + 1}")
+    assert ("repeat it with key='order/try-21'" in caplog.text) is warns
+    if warns:
+        assert (await submit(key="order/try-21", tries=30)).gid == txn.gid
+
+
 async def test_all_attempts_send_the_original_payload(client, scripted):
     def change_and_refuse(heard):
         payload["cents"] = 2
