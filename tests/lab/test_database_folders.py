@@ -6,8 +6,7 @@
 import asyncpg
 import pytest
 
-from outlast.cluster.lab.servers.postgres import PostgresServer
-from tests.support.database_folders import database_folder
+from tests.support.database_folders import new_postgres
 from tests.support.mariadb import connect, new_server
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
@@ -18,7 +17,7 @@ CRASHES = 30
 
 async def test_postgres_loses_an_unflushed_commit():
     lazy = {"synchronous_commit": "off", "wal_writer_delay": "10s"}
-    server = PostgresServer(database_folder("outlast-pg-"), settings=lazy)
+    server = new_postgres(settings=lazy)
     try:
         await server.start()
         await server.single("SET synchronous_commit = on; CREATE TABLE t(id int)")

@@ -5,11 +5,10 @@ import re
 
 import pytest
 
-from outlast.cluster.lab.servers.postgres import PostgresServer
 from outlast.coordinator.protocol.messages import Prepared
 from outlast.participants.postgres.connection import SETTLED
 from tests import ROOT
-from tests.support.database_folders import database_folder
+from tests.support.database_folders import new_postgres
 from tests.support.outbox_contract import moved, operations
 from tests.support.postgres_bench import bench_on
 from tests.support.prepared_contract import acked
@@ -26,7 +25,7 @@ DATA = CONFIG[ROUTER + "table.field.event.payload"]
 
 @pytest.fixture
 async def bench():
-    server = PostgresServer(database_folder("outlast-pg-"), settings={"wal_level": "logical"})
+    server = new_postgres(settings={"wal_level": "logical"})
     try:
         await server.start()
         async with bench_on(await server.create_database("orders")) as bench:

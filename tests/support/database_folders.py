@@ -9,6 +9,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
+from outlast.cluster.lab.servers.postgres import PostgresServer
 from outlast.cluster.lab.servers.server import server_folder
 
 MEMORY = Path("/dev/shm")
@@ -21,3 +22,10 @@ def database_folder(prefix):
     if os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free >= NEEDED_BYTES:
         return Path(tempfile.mkdtemp(prefix=prefix, dir=MEMORY))
     return server_folder(prefix)
+
+
+def new_postgres(*, settings=None, primary=None):
+    """A PostgreSQL server that is not started yet, and that the caller removes."""
+    # By default, a killed server leaves its shared memory segments in /dev/shm. With mmap, they are in its directory.
+    settings = {"dynamic_shared_memory_type": "mmap", **(settings or {})}
+    return PostgresServer(database_folder("outlast-pg-"), settings=settings, primary=primary)

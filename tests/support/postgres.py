@@ -7,7 +7,7 @@ import asyncpg
 import pytest
 
 from outlast.cluster.lab.servers.postgres import PostgresServer
-from tests.support.database_folders import database_folder
+from tests.support.database_folders import new_postgres
 
 _DATABASE = "test"
 
@@ -15,7 +15,7 @@ _DATABASE = "test"
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[PostgresServer]:
     """Shared by all tests of the session: whoever kills it starts it again, and nobody changes its settings."""
-    server = PostgresServer(database_folder("outlast-pg-"))
+    server = new_postgres()
     asyncio.run(server.start())
     yield server
     # Not `stop`, which would sync all that the tests wrote.

@@ -406,3 +406,5 @@ async def test_a_server_that_starts_removes_no_temporary_tables_of_others():
     assert f"--tmpdir={first.folder}" in first.setup_command()
     assert f"--tmpdir={first.folder}" in first.command()
     assert first.folder != second.folder
+    first.remove()
+    second.remove()

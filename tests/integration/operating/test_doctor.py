@@ -19,7 +19,7 @@ from outlast.participants.mariadb.names import xid_of
 from outlast.participants.postgres import PostgresManager
 from outlast.participants.server import Participant
 from outlast.participants.settings import ServerSettings
-from tests.support.database_folders import database_folder
+from tests.support.database_folders import new_postgres
 from tests.support.mariadb import connect
 from tests.support.nodes import RunningNode
 from tests.support.participants import ScriptedParticipant, hang, on, saying
@@ -202,7 +202,7 @@ async def test_postgres_without_prepared_transactions_is_healthy_with_a_note(
 ) -> None:
     await node.register("well", null.url)
     assert "note:" not in (await examine.run("doctor", "--url", node.url))[1]
-    server = PostgresServer(database_folder("outlast-pg-"), settings={"max_prepared_transactions": "0"})
+    server = new_postgres(settings={"max_prepared_transactions": "0"})
     try:
         await server.start()
         stock = Participant(PostgresManager(server.dsn(), Operations("stock")), ServerSettings())

@@ -13,11 +13,10 @@ import psycopg
 import pytest
 
 from outlast import Client, Operations, SyncClient, TransactionAborted
-from outlast.cluster.lab.servers.postgres import PostgresServer
 from outlast.participants.postgres import PostgresManager
 from outlast.participants.postgres.cancellation import Cancellation
 from outlast.testing import local_cluster
-from tests.support.database_folders import database_folder
+from tests.support.database_folders import new_postgres
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
@@ -29,7 +28,7 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.fixture(scope="module")
 def dsn():
-    server = PostgresServer(database_folder("outlast-pg-"))
+    server = new_postgres()
     asyncio.run(server.start())
     asyncio.run(server.single("CREATE TABLE note(n int)"))
     yield server.dsn()

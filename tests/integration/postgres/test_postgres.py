@@ -14,7 +14,6 @@ import asyncpg
 import pytest
 
 from outlast.cluster.doctor import postgres as doctor
-from outlast.cluster.lab.servers.postgres import PostgresServer
 from outlast.coordinator.protocol.messages import (
     Abort,
     Acked,
@@ -32,7 +31,7 @@ from outlast.participants.postgres.database import PostgresDatabase
 from outlast.participants.postgres.names import NAME_LIMIT_BYTES, marker_statement, transaction_name
 from outlast.participants.rules.branch import BranchRecord, State
 from tests import ROOT
-from tests.support.database_folders import database_folder
+from tests.support.database_folders import new_postgres
 from tests.support.pooler import Pooler
 from tests.support.postgres_bench import (
     SETTINGS,
@@ -588,7 +587,7 @@ async def test_the_queries_in_the_manual_return_the_documented_results(dsn):
 
 
 async def test_a_prepared_branch_blocks_dropping_the_database_and_creating_logical_slots():
-    server = PostgresServer(database_folder("outlast-pg-"), settings={"wal_level": "logical"})
+    server = new_postgres(settings={"wal_level": "logical"})
     try:
         await server.start()
         dsn = await server.create_database("leaving")
@@ -630,7 +629,7 @@ ALTER USER other SET search_path = other, pg_catalog, public
 
 
 async def test_a_misconfigured_server_is_rejected_with_the_setting_to_change():
-    server = PostgresServer(database_folder("outlast-pg-"), settings={"max_prepared_transactions": "1", "fsync": "off"})
+    server = new_postgres(settings={"max_prepared_transactions": "1", "fsync": "off"})
     try:
         await server.start()
         with pytest.raises(Misconfigured, match="fsync"):

@@ -13,7 +13,6 @@ import pytest
 
 from outlast.cluster.doctor.findings import Report, Status
 from outlast.cluster.doctor.postgres import judge, look
-from outlast.cluster.lab.servers.postgres import PostgresServer
 from outlast.coordinator.protocol.messages import Acked, Done, Prepared, ReadOnly
 from outlast.participants.manager import Unavailable
 from outlast.participants.operations import Operations
@@ -23,7 +22,7 @@ from outlast.participants.postgres.checks import identity_of
 from outlast.participants.postgres.dial import Dialer
 from outlast.participants.postgres.dsn import address_of
 from outlast.participants.postgres.names import transaction_name
-from tests.support.database_folders import database_folder
+from tests.support.database_folders import new_postgres
 from tests.support.postgres_bench import UPDATE, bench_on
 from tests.support.prepared_contract import acked
 from tests.support.step_contract import do, undo
@@ -49,8 +48,8 @@ class Pair:
     """A primary and its standby, which commits wait for."""
 
     def __init__(self) -> None:
-        self.primary = PostgresServer(database_folder("outlast-pg-"))
-        self.standby = PostgresServer(database_folder("outlast-pg-"), primary=self.primary)
+        self.primary = new_postgres()
+        self.standby = new_postgres(primary=self.primary)
 
     async def start(self):
         await self.primary.start()
@@ -499,8 +498,8 @@ async def test_a_participant_pauses_while_two_servers_accept_writes(caplog, monk
 async def test_a_second_writable_server_without_a_promotion_is_reported(is_copy, caplog, monkeypatch):
     monkeypatch.setattr(split_brain, "CHECK_EVERY_S", 0.05)
     monkeypatch.setattr("outlast.participants.postgres.dial.SURVEY_S", 60)
-    first = PostgresServer(database_folder("outlast-pg-"))
-    second = PostgresServer(database_folder("outlast-pg-"), primary=first if is_copy else None)
+    first = new_postgres()
+    second = new_postgres(primary=first if is_copy else None)
     try:
         await first.start()
         await first.create_database("test")

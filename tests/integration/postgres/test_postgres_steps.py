@@ -6,7 +6,6 @@ import uuid
 import asyncpg
 import pytest
 
-from outlast.cluster.lab.servers.postgres import PostgresServer
 from outlast.coordinator.protocol.messages import Pending, Prepared, Refused
 from outlast.participants.manager import Unavailable
 from outlast.participants.postgres.dialect import dialect
@@ -15,7 +14,7 @@ from outlast.participants.prepared.branch_rows import KeyTaken
 from outlast.participants.prepared.database import Misconfigured
 from outlast.participants.prepared.step_database import StepDatabase
 from outlast.participants.rules.step import StepState
-from tests.support.database_folders import database_folder
+from tests.support.database_folders import new_postgres
 from tests.support.migration_contract import MigrationContract
 from tests.support.postgres_bench import (
     UPDATE,
@@ -230,7 +229,7 @@ async def test_an_undo_that_ends_its_transaction_is_not_repeated_for_ever(bench,
 
 
 async def test_steps_need_no_prepared_transactions(caplog):
-    server = PostgresServer(database_folder("outlast-pg-"), settings={"max_prepared_transactions": "0"})
+    server = new_postgres(settings={"max_prepared_transactions": "0"})
     try:
         await server.start()
         async with bench_on(server.dsn()) as bench:

@@ -7,10 +7,9 @@ import signal
 import pytest
 
 from outlast import SyncClient
-from outlast.cluster.lab.servers.postgres import PostgresServer
 from outlast.cluster.local.ports import _reserve, free_ports, is_free
 from tests import ROOT
-from tests.support.database_folders import database_folder
+from tests.support.database_folders import new_postgres
 from tests.support.django_project import Project
 from tests.support.waiting import wait_until
 
@@ -42,7 +41,7 @@ def test_the_tests_of_the_example_and_of_the_app_pass(project, kind, request):
 
 
 def test_checks_report_a_server_without_prepared_transactions_or_durability(project):
-    server = PostgresServer(database_folder("outlast-pg-"), settings={"max_prepared_transactions": "0", "fsync": "off"})
+    server = new_postgres(settings={"max_prepared_transactions": "0", "fsync": "off"})
     try:
         asyncio.run(server.start())
         project.use(server)
