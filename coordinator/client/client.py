@@ -198,6 +198,7 @@ class Client:
             request = plain_copy(request)  # another task or thread may change a payload between the attempts
         is_saga = request.get("protocol") == _SAGA
         is_long = may_be_repeated and is_saga and first < tries and may_outlive_keys(request)
+        first_unsearched = first + MAX_SEARCHED_ATTEMPTS
         if is_long and (retained := await self._latest_retained(key, range(first, tries + 1), patience_s)):
             given_key, first = key_of_try(key, retained), retained
         begin_until_s = self._until(patience_s)
@@ -219,12 +220,13 @@ class Client:
             if await self._calls.may_begin_again(made, begin_until_s):
                 await self._wait_for_cleanup(txn, begin_until_s)
                 self.retries.begun_anew += 1
-                if is_long and made == MAX_SEARCHED_ATTEMPTS:
+                if is_long and made + 1 == first_unsearched:
                     _log.warning(
-                        "the saga with key %r is starting attempt %d, but a repeated call searches only the first %d. "
-                        "To avoid running the saga twice after their keys have expired, repeat it with key=%r",
+                        "the saga with key %r is starting attempt %d, but a repeated call searches only %d attempts. "
+                        "To avoid running the saga twice after the keys of those attempts expire, retry the call with "
+                        "key=%r",
                         key,
-                        made + 1,
+                        first_unsearched,
                         MAX_SEARCHED_ATTEMPTS,
                         again,
                     )

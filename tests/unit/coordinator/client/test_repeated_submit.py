@@ -170,9 +170,12 @@ async def test_a_long_saga_runs_with_a_warning_if_the_nodes_reject_the_search(cl
     assert "may run again if that key has expired: unknown parameter: key" in caplog.text
 
 
-@pytest.mark.parametrize(("aborted", "warns"), [(19, False), (20, True)])
+@pytest.mark.parametrize(
+    ("key", "aborted", "warns"),
+    [("order", 19, False), ("order", 20, True), ("order/try-15", 20, False), ("order/try-21", 40, True)],
+)
 async def test_a_long_saga_warns_before_an_attempt_that_the_search_would_miss(
-    client, node, scripted, monkeypatch, caplog, aborted, warns
+    client, node, scripted, monkeypatch, caplog, key, aborted, warns
 ):
     async def at_once(*_):
         return True
@@ -184,11 +187,10 @@ async def test_a_long_saga_warns_before_an_attempt_that_the_search_would_miss(
     expire(node, gid)
     assert (await client.get(gid, wait="ended")).retryable
     scripted.rule = honest
-    txn = await submit(key="order", tries=30)
+    txn = await submit(key=key, tries=50)
     assert (txn.committed, txn.key) == (True, f"order/try-{aborted + 1}")
-    assert ("repeat it with key='order/try-21'" in caplog.text) is warns
-    if warns:
-        assert (await submit(key="order/try-21", tries=30)).gid == txn.gid
+    assert (f"retry the call with key={txn.key!r}" in caplog.text) is warns
+    assert (await submit(key=txn.key if warns else key, tries=50)).gid == txn.gid
 
 
 async def test_all_attempts_send_the_original_payload(client, scripted):
