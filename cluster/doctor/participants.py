@@ -140,7 +140,7 @@ async def _look(caller: Caller, name: str, url: str, cluster: str | None) -> Par
 
 
 async def _list_branches(caller: Caller, url: str) -> ApiResponse:
-    """Asks again if the list is cached, so that a brief stall of the database is not reported. Raises `Unreachable`."""
+    """Retries if the list is cached, so that a brief stall of the database is not reported. Raises `Unreachable`."""
     retries = _LISTING_RETRIES
     while _is_cached(answer := await caller.once("GET", f"{url}/branches", within_s=_PATIENCE_S)) and retries:
         retries -= 1
@@ -219,8 +219,9 @@ def judge(
     report.seen.append(where)
     if facts.cached:
         why = (
-            "it did not list its prepared branches within the participant's list_within_s, so only the branches in "
-            "the participant's cache were examined. Check whether the database is overloaded or has stopped responding"
+            "the database did not list its prepared branches in time, so the doctor examined only the participant's "
+            "cached list, which may be incomplete. Check whether the database is overloaded or has stopped "
+            "responding. If it is always this slow, raise the participant's setting list_within_s"
         )
         report.unseen.append(Unseen(where=f"the database of {where}", why=why))
     cut_off = _cut_off(where, facts, cluster, limit_s)

@@ -40,9 +40,10 @@ class Listings:
         return await asyncio.shield(self._scheduled())
 
     async def get_unless_stalled(self, limit_s: float) -> Listed | None:
-        """Like `get`, but returns None once a listing has been running for `limit_s`, even if it began earlier.
+        """Like `get`, but returns None once a listing has been running for `limit_s`.
 
-        The pause between listings does not count, because it is no sign of a stalled manager.
+        That listing may have begun before this call. The pause between listings does not count, because it says
+        nothing about the manager.
         """
         listing = self._scheduled()
         while not listing.done():
