@@ -29,6 +29,7 @@ _INVALID_RESPONSES: Final = 3
 _SILENT_ATTEMPTS: Final = 3
 """How many attempts without any response fit into the timeout."""
 _FIRST_CONTACT_S: Final = 3.0
+_SHORTEST_PAUSE_S: Final = 0.01
 _LONGEST_PAUSE_S: Final = 0.5
 _ROUNDING: Final = Decimal("0.001")
 """The largest difference in the data that counts as a rounding error, as a fraction of the payload's effect."""
@@ -235,18 +236,33 @@ class Player:
         self.transcript.append(f"{shown} -> 200")
 
     async def prepared(self) -> set[tuple[str, str]]:
-        """The gid and name of each branch that the participant lists as prepared. Raises `Unsupported`."""
+        """The gid and name of each branch that the participant lists as prepared. Raises `Unsupported`.
 
-        def parse(response: ApiResponse) -> set[tuple[str, str]]:
+        A participant whose database is slow may return a cached list. That list can be outdated without breaking any
+        rule, so the request is retried.
+        """
+
+        def parse(response: ApiResponse) -> set[tuple[str, str]] | None:
             if response.status != 200:
                 raise Malformed(wire.failure(response.status, response.body))
             try:
                 rows = response.body["branches"]
+                if response.body.get("remembered") is True:
+                    return None
                 return {(str(row["gid"]), str(row["branch"])) for row in rows if row["state"] == "prepared"}
             except KeyError, TypeError:
                 raise Malformed('the body is not {"branches": [{"gid", "branch", "state"}]}') from None
 
-        return await self._request("GET", "/branches", None, parse, "GET /branches")
+        began_s, pause_s = time.monotonic(), _SHORTEST_PAUSE_S
+        while (listed := await self._request("GET", "/branches", None, parse, "GET /branches")) is None:
+            if time.monotonic() - began_s >= self.target.timeout_s:
+                raise CannotCheck(
+                    "GET /branches keeps returning a cached list, because the participant's database is slow to list "
+                    "its prepared branches. Check the database, or raise the participant's list_within_s setting"
+                )
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+        return listed
 
     @property
     def connections(self) -> int:
@@ -263,7 +279,7 @@ class Player:
     ) -> T:
         """Retry a request until `parse` accepts the response."""
         timeout_s, try_s = self.target.timeout_s, self.target.timeout_s / _SILENT_ATTEMPTS
-        began_s, pause_s, invalid = time.monotonic(), 0.01, 0
+        began_s, pause_s, invalid = time.monotonic(), _SHORTEST_PAUSE_S, 0
         while True:
             try:
                 response = await self._caller.once(method, self.target.url + path, body=body, within_s=try_s)

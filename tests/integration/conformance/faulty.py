@@ -48,6 +48,7 @@ class Faulty:
     """`stock` is the data. `on_message` is awaited after each message has been handled, before the response is sent.
 
     on_conflict: what work does while a branch is prepared: "waits", "fails" with 503, "refuses", or None to run.
+    cached_listings: an iterator that says, for each `GET /branches`, whether to return an outdated list from a cache.
     """
 
     def __init__(self, fault=None, *, stock=10_000, vote="prepared", done="done", without=(), on_conflict=None):
@@ -58,6 +59,7 @@ class Faulty:
         self._stock_before, self._holds = {}, set()
         self._refusals, self._unwatched = [], []
         self.keeps_alive = True
+        self.cached_listings = iter(())
         self.messages = []
         self.on_message = None
         self._locks = defaultdict(asyncio.Lock)
@@ -158,6 +160,8 @@ class Faulty:
         if call in self._without:
             return web.json_response({}, status=404)
         if call == "branches":
+            if next(self.cached_listings, False):
+                return web.json_response({"branches": [], "remembered": True})
             listed = [] if self.fault == "lists nothing" else self.prepared.values()
             rows = [{"gid": each["gid"], "branch": each["branch"], "state": "prepared"} for each, _ in listed]
             return web.json_response({"branches": rows})

@@ -2,6 +2,7 @@
 
 import re
 from decimal import Decimal
+from itertools import cycle
 
 import pytest
 
@@ -124,6 +125,27 @@ async def test_a_gid_in_a_floating_point_number_is_caught_at_the_epochs_of_a_res
     report = await checked(Faulty("keys records by a float", without=("do",)))
     assert list(report.broken) == [Rule.KEYS]
     assert "exceeds 2^53" in report.findings[0].case
+
+
+async def test_an_outdated_list_from_a_cache_breaks_no_rule():
+    participant = Faulty(without=("do",))
+    participant.cached_listings = cycle([True, True, False])
+    report = await checked(participant)
+    assert (report.findings, report.error) == ([], None)
+    assert Rule.LISTING in report.passed
+
+
+async def test_the_check_stops_if_every_list_comes_from_a_cache():
+    def until_the_timeout():
+        yield True
+        object.__setattr__(target, "timeout_s", 0)  # only now, so that no request can time out
+        yield True
+
+    async with Faulty().serving() as participant:
+        participant.cached_listings = until_the_timeout()
+        report = await check(target := participant.target())
+    assert report.findings == []
+    assert "list_within_s" in report.error
 
 
 async def test_the_report_names_the_compression():
