@@ -25,7 +25,9 @@ def _heuristic(txn: Mapping[str, Any]) -> Finding:
             repair = (
                 "first check that the participant is registered at the right URL and uses the right database. If one "
                 "of them is wrong, correct it: Outlast may then find the record and apply the decision, so a manual "
-                "repair would duplicate the work. If the record is really lost, correct the data manually"
+                "repair would duplicate the work. If the record is really lost, restore it from a backup of the "
+                'participant\'s database, as "Dropped tables" in `outlast help TROUBLESHOOTING` describes. If you have '
+                "no backup, correct the data manually"
             )
             names += (
                 " (the participant has no record of work that it acknowledged: Outlast's tables may have been dropped,"

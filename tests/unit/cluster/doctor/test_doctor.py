@@ -368,6 +368,12 @@ def test_a_branch_that_cannot_commit_but_is_still_prepared_gets_its_own_advice()
     assert "revert the migration" in finding.todo
 
 
+def test_the_advice_for_a_lost_record_puts_a_backup_before_a_manual_repair():
+    txn = {**TXN, "heuristic": "contradicted", "branches": [{"branch": "orders", "heuristic": "unknown"}]}
+    (finding,) = judged(facts_of(says("n1"), heuristics=[txn], unfinished=[txn])).findings
+    assert finding.todo.index("restore it from a backup") < finding.todo.index("correct the data manually")
+
+
 def test_heuristics_are_critical_until_resolved_and_warned_of_until_acknowledged():
     mad = {"branch": "orders", "heuristic": "aborted"}
     by_hand = {**mad, "resolved": {"outcome": "abort", "at": "1970-01-01T00:10:05.000Z", "note": None}}
