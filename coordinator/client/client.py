@@ -346,8 +346,8 @@ class Client:
     async def outcome(self, gid: str, *, patience_s: float | None = None, in_doubt: bool = False) -> Decision:
         """Ask for the outcome of a transaction.
 
-        This call can decide the outcome: a transaction that the cluster does not know, but that could still begin, is
-        aborted.
+        This call can decide the outcome: if the cluster has assigned the gid but has no record of the transaction, it
+        presumes an abort.
 
         in_doubt: pass True if you hold a prepared branch. The cluster then presumes no abort, because a transaction
             that has a branch but is unknown may have committed before the cluster lost its data.
