@@ -398,6 +398,10 @@ async def _look(urls: Sequence[str], token: str | None, ca: Path | None, stop: a
     async with Caller(token=token, ca=ca) as caller:
         while not looked:
             answer = await _ask(urls, "GET", "/v1/cluster", None, token=token, ca=ca, stop=stop)
+            if answer.status in (401, 403):
+                raise ProcessTrouble(
+                    f"a node given with --register rejects this participant ({answer.trouble}); check --token-file"
+                )
             if not fits(answer.body, NODE):
                 raise ProcessTrouble(
                     f"{urls[0]}, given with --register, does not respond like a node: {answer.trouble}"

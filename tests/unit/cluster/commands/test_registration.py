@@ -1,4 +1,4 @@
-"""`outlast participant --register` explains why it has skipped one of the given nodes."""
+"""`outlast participant --register` explains why it cannot register with a given node."""
 
 import asyncio
 from argparse import Namespace
@@ -21,3 +21,13 @@ async def test_a_rejected_token_is_told_apart_from_an_outage(node, capsys, statu
     out, err = capsys.readouterr()
     assert out == "registered as stock\n"
     assert f"{other} {trouble}" in err
+
+
+@pytest.mark.parametrize(
+    ("status", "trouble"), [(401, "check --token-file"), (403, "check --token-file"), (404, "not respond like a node")]
+)
+async def test_a_rejected_token_is_told_apart_from_a_wrong_url(status, trouble):
+    async with scripted_nodes(each(problem(status, "some_code"))) as nodes:
+        url = nodes.servers[0].url
+        with pytest.raises(serve.ProcessTrouble, match=trouble):
+            await serve._register(Namespace(name="stock", register=[url], ca=None), url, (), (), None, asyncio.Event())
