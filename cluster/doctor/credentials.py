@@ -189,7 +189,7 @@ def _client_authorities(loaded: Loaded) -> Iterable[Finding]:
             "client_cas_differ",
             "the nodes trust different CAs for client certificates, so a certificate may work on only some of them. "
             f"Fingerprints: {_listed(trusted)}",
-            "give all nodes the same tls.client_ca, and restart the nodes that you changed, one at a time",
+            "give all nodes the same tls.client_ca. SIGHUP is enough to add a CA; other changes need a restart",
         )
 
 
