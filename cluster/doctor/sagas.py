@@ -88,7 +88,7 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
         if covers := txn.get("covers"):
             by_hand = f"{'' if stuck else 'wait until it is stuck, '}{give_up}"
             by_hand += f" (this includes all {len(covers)} events of this batch)"
-        elif stuck and each["for"] == "step":
+        elif stuck and each["for"] == "step" and each.get("tries"):  # give-up keeps events that only an outage delays
             by_hand = f"{give_up}; or skip only this event: {resolve} --commit --note '...'"
     said = each["trouble"] or "no answer"
     first = (

@@ -41,6 +41,9 @@ def give_up_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument("--since", type=a_date, metavar="TIME", help="only events that were first sent since TIME")
     command.add_argument("--until", type=a_date, metavar="TIME", help="like --since, but before TIME")
     command.add_argument("--note", metavar="TEXT", help="an explanation, stored with each event's saga")
+    command.add_argument(
+        "--force", action="store_true", help="also give up events that are stuck only because their subscriber is down"
+    )
     command.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
@@ -70,6 +73,8 @@ async def _find(events: dict[str, dict[str, Any]], arguments: argparse.Namespace
             "whether it has handled the batch. Start the subscriber, or give up the whole batch by leaving out --key",
             FAILED,
         )
+    if arguments.key is None and not arguments.force and (kept := _remove_untried(events)):
+        return complain(kept, OK) if events else complain(f"nothing was given up: {kept}", FAILED)
     if events:
         return OK
     if pending := await _undelivered(arguments, caller, stuck=False):
@@ -85,6 +90,26 @@ async def _find(events: dict[str, dict[str, Any]], arguments: argparse.Namespace
     if arguments.key is not None:
         return complain(f"nothing was given up: no event that is being delivered matches {_filters(arguments)}", FAILED)
     return OK
+
+
+def _remove_untried(events: dict[str, dict[str, Any]]) -> str | None:
+    """Remove the single events for which the subscriber has reported no failure, and explain that if there are any.
+
+    An outage makes all of a subscriber's events stuck, including those that its handler can process. Operators cause
+    such an outage themselves when they stop the subscriber to handle one bad event by hand.
+    """
+    untried = [
+        events.pop(gid)
+        for gid, txn in list(events.items())
+        if not txn.get("covers") and not any(each.get("tries") for each in txn["waiting_for"])
+    ]
+    if not untried:
+        return None
+    return (
+        f"keeping {some(map(_described, untried))}. The handler has reported no failure for "
+        f"{'this event' if len(untried) == 1 else f'these {len(untried)} events'}, so the subscriber or its database "
+        "is probably down. Start it, or use --key or --force to give up such events anyway"
+    )
 
 
 def _filters(arguments: argparse.Namespace) -> str:

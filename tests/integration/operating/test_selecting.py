@@ -8,7 +8,9 @@ import pytest
 from outlast import Branch, EventKey, Operations, Refuse, Saga, Started, SyncClient, TransactionAborted, testing
 from outlast.cluster.cli import main
 from outlast.cluster.commands.tx import abort
+from outlast.cluster.commands.tx.output import event_keys_of
 from outlast.cluster.local import in_process
+from outlast.cluster.local.ports import HOST, free_ports
 from outlast.participants.sqlite import SqliteManager
 from tests.support.waiting import wait_until
 
@@ -269,3 +271,31 @@ def test_stuck_events_are_given_up_after_confirmation(client, tx):
     assert [each["branches"][0]["branch"] for each in stuck()] == ["paid"]
     assert tx("list", "--heuristic") == ""
     assert len(tx("list", "--text", "sent by hand").splitlines()) == 2
+
+
+def test_events_that_only_an_outage_delays_are_not_given_up_by_accident(client, tx, capsys):
+    def stuck():
+        sagas = json.loads(tx("list", "--state", "stuck", "--json"))["transactions"]
+        return sorted((event_keys_of(saga)[0], saga["branches"][0]["participant"]) for saga in sagas)
+
+    client.register("mail", f"http://{HOST}:{free_ports(1)[0]}", topics=["placed", "shipped"])
+    for topic, key, fails in (("placed", "7", True), ("shipped", "8", False), ("shipped", "9", False)):
+        assert client.submit([Branch("desk", {"op": "send", "topic": topic, "key": key, "fails": fails})]).committed
+    waiting_for_mail = [("7", "mail"), ("8", "mail"), ("9", "mail")]
+    wait_until(lambda: stuck() == [("7", "desk"), *waiting_for_mail], "the events are stuck")
+
+    main(["doctor"])
+    advice = " ".join(capsys.readouterr().out.split())
+    assert "give-up --participant desk" in advice
+    assert "give-up --participant mail" not in advice
+
+    assert "no failure for these 3 events" in tx("give-up", "--participant", "mail", "--yes", status=1)
+    assert main(["tx", "give-up", "--topic", "placed", "--yes"]) == 0
+    printed = capsys.readouterr()
+    assert printed.out == "1 given up\n"
+    assert "keeping placed 7 for mail" in printed.err
+    wait_until(lambda: stuck() == waiting_for_mail, "only the failing event is gone")
+
+    assert tx("give-up", "--key", "8", "--yes") == "1 given up\n"
+    assert tx("give-up", "--participant", "mail", "--force", "--yes") == "2 given up\n"
+    wait_until(lambda: not stuck(), "no event is stuck")
