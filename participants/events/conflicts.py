@@ -38,9 +38,10 @@ class Conflicts:
             return
         self._quiet_until_s = now_s + BLOCKED_S
         _log.error(
-            "ALARM: event %s (topic %s, key %s) is not being delivered to %s, and blocks its key: %s. If that saga has "
-            "ended, the event reuses an id. If the saga is waiting for this service's former name, point that name at "
-            "this service with `outlast participants move`. See `outlast help EVENTS`",
+            "ALARM: event %s (topic %s, key %s) is not being delivered to %s, and blocks its key: %s. If that saga is "
+            "a stuck batch, start the subscriber that received the batch, or give the batch up. If the saga has ended, "
+            "the event reuses an id. If the saga is waiting for this service's former name, point that name at this "
+            "service with `outlast participants move`. See `outlast help EVENTS`",
             event.id,
             event.topic,
             event.key,

@@ -302,8 +302,8 @@ class Relay:
             return None
         if self._settings.name is None or not self._settings.coordinators:
             return (
-                "this service needs a name and coordinator URLs: pass --name and --register, or set `name` and "
-                "`coordinators` in its ServerSettings"
+                "this service needs a name and coordinator URLs: pass --name with --register or --coordinator, or set "
+                "`name` and `coordinators` in its ServerSettings"
             )
         await self._ask_who_listens()
         unheard = [topic for topic in census.published if topic not in self._listeners]
@@ -581,7 +581,7 @@ class Relay:
                 await asyncio.sleep(BATCH_WITHIN_S)
                 self._release(listener, event.id)
             else:
-                _log.info("the delivery of event %s was started by another participant of this database", event.id)
+                _log.info("event %s is waiting for a saga that was started earlier: %s", event.id, error.detail)
         except (Unavailable, ClientError) as error:
             why = f"event {event.id} (topic {event.topic}, key {event.key}): {error}"
             if isinstance(error, ClientError) and error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
