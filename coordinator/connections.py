@@ -17,6 +17,7 @@ import httptools
 
 from outlast.cluster.replication.network.dialing import ServerAddress
 
+from .protocol.causes import NO_ANSWER
 from .reading.addresses import is_loopback, why_unanswered
 
 _MAX_HEADERS_BYTES: Final = 16 << 10
@@ -323,7 +324,7 @@ class _Connection(asyncio.Protocol):
             return
         left_s = self.used_s + self._timeout_s - self._loop.time()
         if left_s < _TICK_S:
-            self._fail(NotAnswered(f"no answer within {self._timeout_s:g} s"))
+            self._fail(NotAnswered(f"{NO_ANSWER} {self._timeout_s:g} s"))
         else:
             self._timer = self._loop.call_later(left_s, self._check_time)
 

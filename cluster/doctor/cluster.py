@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 from outlast.coordinator.leader.clock_skew import wrong_clocks
 from outlast.coordinator.levels import OLDEST, PROTOCOL_LEVELS
-from outlast.coordinator.protocol.causes import cause_in
+from outlast.coordinator.protocol.causes import NO_ANSWER, cause_in
 from outlast.coordinator.reading.addresses import STRICT_CHECKS
 
 from ..http_client import ApiResponse, BadCertificate, Caller, Unreachable
@@ -526,7 +526,7 @@ def _remedy_for_participant(name: str, url: str, trouble: str) -> str:
             "SIGHUP to the side that you changed. If you edit node.toml itself, restart the nodes instead"
         )
     advice = f"start the participant, or set its new URL: outlast participants move {name} URL"
-    if "no answer within" in trouble:
+    if NO_ANSWER in trouble:
         return f"if the participant is running, check its log: it may be overloaded or blocked. Otherwise, {advice}"
     return advice
 

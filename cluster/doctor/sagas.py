@@ -7,7 +7,14 @@ been deleted. A saga may be open for days, so its age alone is not a problem.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from outlast.coordinator.protocol.causes import has_ended_transaction, is_compensation_failure, is_unhandled_exception
+from outlast.coordinator.protocol.causes import (
+    NO_ANSWER,
+    STILL_WORKING,
+    cause_of,
+    has_ended_transaction,
+    is_compensation_failure,
+    is_unhandled_exception,
+)
 from outlast.participants.events.event import DELIVERED
 
 from ..response_checks import awaited, with_exception
@@ -39,6 +46,17 @@ def judge(txn: Mapping[str, Any], now: float, *, limit_s: float) -> Iterable[Fin
                 yield _not_completed(txn, each, late_s, due)
         elif stuck or (each["for"] in ("step", "undo") and each["trouble"] and late_s > limit_s):
             yield _failing(txn, each, stuck=stuck, since=due if late_s > 0 else seconds_of(each.get("since")))
+
+
+def is_outage(each: Mapping[str, Any]) -> bool:
+    """Whether this item of `waiting_for` is delayed by an outage, so that nothing shows the step itself to be at fault.
+
+    A step whose participant has just come back counts too, until its first attempt there has ended.
+    """
+    trouble = each["trouble"] or ""
+    # Steps may be slow, so the leader does not count a participant as down when their requests time out.
+    is_silent = trouble.startswith((NO_ANSWER, STILL_WORKING))
+    return bool(each.get("down_since")) or cause_of(trouble) is not None or is_silent
 
 
 def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, since: float | None) -> Finding:
@@ -87,8 +105,8 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
         )
         if covers := txn.get("covers"):
             by_hand = f"{'' if stuck else 'wait until it is stuck, '}{give_up}"
-            by_hand += f" (this includes all {len(covers)} events of this batch)"
-        elif stuck and each["for"] == "step" and each.get("tries"):  # give-up keeps events that only an outage delays
+            by_hand += f" --force (this includes all {len(covers)} events of this batch)"
+        elif stuck and each["for"] == "step" and not is_outage(each):
             by_hand = f"{give_up}; or skip only this event: {resolve} --commit --note '...'"
     said = each["trouble"] or "no answer"
     first = (

@@ -171,7 +171,7 @@ def test_a_batch_that_is_split_during_the_prompt_is_not_reported_as_handled(shop
     working = shop.manager.handle
     gid = stuck_batch(shop, monkeypatch)
     monkeypatch.setattr("outlast.cluster.commands.tx.give_up.objection", confirm_late)
-    output = shop.run("tx", "give-up", "--topic", "placed", status=1)
+    output = shop.run("tx", "give-up", "--topic", "placed", "--force", status=1)
     assert "3 split into single events" in output
     assert "take a new backup" not in output
 
@@ -183,12 +183,14 @@ def test_a_batch_whose_subscriber_does_not_answer_is_given_up_as_a_whole(shop, m
     assert ", in a batch of 3" in shop.run("flow", "b")
     refusal = shop.run("tx", "resolve", gid, "--branch", "placed", "--commit", status=1)
     assert f"{gid} is a batch of 3 events" in refusal
-    assert "outlast tx give-up --participant stock --topic placed" in refusal
+    assert "outlast tx give-up --participant stock --topic placed --force" in refusal
     assert shop.stuck()["decision"] is None
     (todo,) = [each["todo"] for each in shop.json("doctor")["findings"] if each["code"] == "step_stuck"]
-    assert "all 3 events of this batch" in todo
+    assert "--force (this includes all 3 events of this batch)" in todo
     assert "tx resolve" not in todo
-    output = shop.run("tx", "give-up", "--participant", "stock", "--topic", "placed", "--yes")
+    give_up = ("tx", "give-up", "--participant", "stock", "--topic", "placed", "--yes")
+    assert "keeping 3 events" in shop.run(*give_up, status=1)
+    output = shop.run(*give_up, "--force")
     assert output.startswith("3 given up")
     assert "take a new backup" in output
     assert "placed done (set by an operator)" in shop.run("tx", "list")

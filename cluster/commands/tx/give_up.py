@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from outlast.participants.cli.argument_types import a_text
 
+from ...doctor.sagas import is_outage
 from ...http_client import Caller
 from ...response_checks import transaction
 from ..nodes import with_nodes
@@ -42,7 +43,7 @@ def give_up_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument("--until", type=a_date, metavar="TIME", help="like --since, but before TIME")
     command.add_argument("--note", metavar="TEXT", help="an explanation, stored with each event's saga")
     command.add_argument(
-        "--force", action="store_true", help="also give up events that are stuck only because their subscriber is down"
+        "--force", action="store_true", help="give up events even while their subscriber or its database is down"
     )
     command.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
@@ -70,10 +71,11 @@ async def _find(events: dict[str, dict[str, Any]], arguments: argparse.Namespace
     if arguments.key is not None and (batches := [gid for gid, txn in events.items() if txn.get("covers")]):
         return complain(
             f"nothing was given up: the event is in the batch {some(batches)}, whose subscriber has not reported "
-            "whether it has handled the batch. Start the subscriber, or give up the whole batch by leaving out --key",
+            "whether it has handled the batch. Start the subscriber, or give up the whole batch by passing "
+            "--force instead of --key",
             FAILED,
         )
-    if arguments.key is None and not arguments.force and (kept := _remove_untried(events)):
+    if arguments.key is None and not arguments.force and (kept := _keep_during_outage(events)):
         return complain(kept, OK) if events else complain(f"nothing was given up: {kept}", FAILED)
     if events:
         return OK
@@ -92,23 +94,25 @@ async def _find(events: dict[str, dict[str, Any]], arguments: argparse.Namespace
     return OK
 
 
-def _remove_untried(events: dict[str, dict[str, Any]]) -> str | None:
-    """Remove the single events for which the subscriber has reported no failure, and explain that if there are any.
+def _keep_during_outage(events: dict[str, dict[str, Any]]) -> str | None:
+    """Remove the events that an outage delays from `events`. Returns an explanation if there are any.
 
     An outage makes all of a subscriber's events stuck, including those that its handler can process. Operators cause
     such an outage themselves when they stop the subscriber to handle one bad event by hand.
     """
-    untried = [
+    kept = [
         events.pop(gid)
         for gid, txn in list(events.items())
-        if not txn.get("covers") and not any(each.get("tries") for each in txn["waiting_for"])
+        # A batch whose handler fails is split, so a batch gets stuck only if its subscriber does not answer.
+        if txn.get("covers") or any(map(is_outage, txn["waiting_for"]))
     ]
-    if not untried:
+    if not kept:
         return None
+    count = sum(len(event_keys_of(txn)) for txn in kept)
     return (
-        f"keeping {some(map(_described, untried))}. The handler has reported no failure for "
-        f"{'this event' if len(untried) == 1 else f'these {len(untried)} events'}, so the subscriber or its database "
-        "is probably down. Start it, or use --key or --force to give up such events anyway"
+        f"keeping {count} {'event' if count == 1 else 'events'} that the handler may be able to process "
+        f"({some(map(_described, kept), separator='; ')}). The subscriber or its database is down or not responding. "
+        "Run this command again when it is back, or select an event with --key, or pass --force"
     )
 
 

@@ -42,7 +42,7 @@ from outlast.cluster.replication.clock import Clock
 from ...config import Limits, Timing
 from ...connections import Connections, NotAnswered, NotConnected, PostFailed
 from ...ledger.verdicts import Participant
-from ...protocol.causes import cause_of
+from ...protocol.causes import STILL_WORKING, cause_of
 from ...protocol.messages import (
     USER_AGENT,
     Answer,
@@ -425,7 +425,7 @@ class Delivery:
         if queued.reported is not None and not isinstance(queued.message, Prepare):
             queued.trouble = queued.reported  # work that fails slowly spends most of its time in the next attempt
         elif cause_of(queued.trouble) is None or channel.trouble is None:
-            queued.trouble = "the participant was still working on it"
+            queued.trouble = STILL_WORKING
         is_straggler = channel.for_steps or isinstance(queued.message, Prepare)
         rest_s = self._timing.backoff_min_s
         if is_straggler and has_stragglers:

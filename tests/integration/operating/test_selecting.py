@@ -1,6 +1,7 @@
 """Commands select exactly the transactions and events that the user means, or say that they found none."""
 
 import json
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 
 import pytest
@@ -11,6 +12,9 @@ from outlast.cluster.commands.tx import abort
 from outlast.cluster.commands.tx.output import event_keys_of
 from outlast.cluster.local import in_process
 from outlast.cluster.local.ports import HOST, free_ports
+from outlast.coordinator.protocol.causes import Cause
+from outlast.participants.manager import Unavailable
+from outlast.participants.server import start as start_server
 from outlast.participants.sqlite import SqliteManager
 from tests.support.waiting import wait_until
 
@@ -273,12 +277,35 @@ def test_stuck_events_are_given_up_after_confirmation(client, tx):
     assert len(tx("list", "--text", "sent by hand").splitlines()) == 2
 
 
+@pytest.fixture(params=["subscriber", "database"])
+def mail_in_an_outage(request, client, tmp_path, monkeypatch):
+    """Registers the subscriber `mail`. Either nothing listens at its URL, or it cannot reach its database."""
+
+    async def fail(batch):
+        raise Unavailable("the connection was lost", cause=Cause.DATABASE_UNREACHABLE)
+
+    @asynccontextmanager
+    async def serving():
+        manager = SqliteManager(tmp_path / "mail.db", operations)
+        monkeypatch.setattr(manager, "handle", fail)
+        server = await start_server(manager, port=port)
+        try:
+            yield
+        finally:
+            await server.stop()
+
+    (port,) = free_ports(1)
+    with in_process.entered(serving()) if request.param == "database" else nullcontext():
+        client.register("mail", f"http://{HOST}:{port}", topics=["placed", "shipped"])
+        yield
+
+
+@pytest.mark.usefixtures("mail_in_an_outage")
 def test_events_that_only_an_outage_delays_are_not_given_up_by_accident(client, tx, capsys):
     def stuck():
         sagas = json.loads(tx("list", "--state", "stuck", "--json"))["transactions"]
         return sorted((event_keys_of(saga)[0], saga["branches"][0]["participant"]) for saga in sagas)
 
-    client.register("mail", f"http://{HOST}:{free_ports(1)[0]}", topics=["placed", "shipped"])
     for topic, key, fails in (("placed", "7", True), ("shipped", "8", False), ("shipped", "9", False)):
         assert client.submit([Branch("desk", {"op": "send", "topic": topic, "key": key, "fails": fails})]).committed
     waiting_for_mail = [("7", "mail"), ("8", "mail"), ("9", "mail")]
@@ -289,11 +316,11 @@ def test_events_that_only_an_outage_delays_are_not_given_up_by_accident(client, 
     assert "give-up --participant desk" in advice
     assert "give-up --participant mail" not in advice
 
-    assert "no failure for these 3 events" in tx("give-up", "--participant", "mail", "--yes", status=1)
+    assert "keeping 3 events" in tx("give-up", "--participant", "mail", "--yes", status=1)
     assert main(["tx", "give-up", "--topic", "placed", "--yes"]) == 0
     printed = capsys.readouterr()
     assert printed.out == "1 given up\n"
-    assert "keeping placed 7 for mail" in printed.err
+    assert "keeping 1 event that the handler may be able to process (placed 7 for mail)" in printed.err
     wait_until(lambda: stuck() == waiting_for_mail, "only the failing event is gone")
 
     assert tx("give-up", "--key", "8", "--yes") == "1 given up\n"
