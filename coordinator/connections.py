@@ -17,8 +17,10 @@ import httptools
 
 from outlast.cluster.replication.network.dialing import ServerAddress
 
-from .protocol.causes import NO_ANSWER
 from .reading.addresses import is_loopback, why_unanswered
+
+NO_ANSWER: Final = "no answer within"
+"""Begins the error message of a request that has timed out. The doctor matches on it."""
 
 _MAX_HEADERS_BYTES: Final = 16 << 10
 IDLE_S: Final = 30.0

@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import quote
 
+from outlast.coordinator.connections import NO_ANSWER
 from outlast.coordinator.leader.clock_skew import wrong_clocks
 from outlast.coordinator.levels import OLDEST, PROTOCOL_LEVELS
-from outlast.coordinator.protocol.causes import NO_ANSWER, cause_in
+from outlast.coordinator.protocol.causes import cause_in
 from outlast.coordinator.reading.addresses import STRICT_CHECKS
 
 from ..http_client import ApiResponse, BadCertificate, Caller, Unreachable

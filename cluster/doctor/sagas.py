@@ -7,8 +7,8 @@ been deleted. A saga may be open for days, so its age alone is not a problem.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from outlast.coordinator.connections import NO_ANSWER
 from outlast.coordinator.protocol.causes import (
-    NO_ANSWER,
     STILL_WORKING,
     cause_of,
     has_ended_transaction,

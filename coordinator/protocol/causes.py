@@ -25,9 +25,6 @@ COMPENSATION_FAILED: Final = "compensation_failed"
 MAY_HAVE_RUN: Final = "may_have_run"
 """Begins the reason of a halted pivot that has failed, but may have left effects that nothing can compensate."""
 
-NO_ANSWER: Final = "no answer within"
-"""Begins the text that the leader shows for a request that has timed out."""
-
 STILL_WORKING: Final = "the participant was still working on it"
 """What the leader shows for a message whose work is running, and has not reported a failure."""
 
