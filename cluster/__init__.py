@@ -10,6 +10,7 @@ doctor/          `outlast doctor`: finds problems in a cluster, its participants
 lab/             the demo, chaos runs, simulations and other tools that demonstrate or test Outlast
 http_client      the HTTP client with which commands call nodes and participants
 response_checks  validates the responses of nodes
+outages          tells a failing step from one that an outage or a lock delays
 certificates     a certificate authority (CA) for one cluster
 caller_files     creates the API's callers and their tokens
 atomic_files     moves a finished file into place without overwriting another

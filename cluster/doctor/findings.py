@@ -143,8 +143,14 @@ class Report:
         return Status.WARNING if Severity.WARNING in severities else Status.WELL
 
     def sorted(self) -> Sequence[Finding]:
-        """The findings, ordered by severity and then by age."""
-        return sorted(self.findings, key=lambda f: (_ORDER.index(f.severity), f.since or float("inf"), f.where, f.code))
+        """The findings, ordered by severity and then by age.
+
+        Stuck steps come last within their severity, because one outage can cause hundreds, which would hide it.
+        """
+        return sorted(
+            self.findings,
+            key=lambda f: (_ORDER.index(f.severity), f.code == "step_stuck", f.since or float("inf"), f.where, f.code),
+        )
 
     def to_json(self) -> dict[str, Any]:
         """The report as a JSON value."""

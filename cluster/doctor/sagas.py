@@ -7,16 +7,14 @@ been deleted. A saga may be open for days, so its age alone is not a problem.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from outlast.coordinator.connections import NO_ANSWER
 from outlast.coordinator.protocol.causes import (
-    STILL_WORKING,
-    cause_of,
     has_ended_transaction,
     is_compensation_failure,
     is_unhandled_exception,
 )
 from outlast.participants.events.event import DELIVERED
 
+from ..outages import is_outage
 from ..response_checks import awaited, with_exception
 from .findings import Finding, Severity, finding, lasting, seconds_of
 
@@ -46,17 +44,6 @@ def judge(txn: Mapping[str, Any], now: float, *, limit_s: float) -> Iterable[Fin
                 yield _not_completed(txn, each, late_s, due)
         elif stuck or (each["for"] in ("step", "undo") and each["trouble"] and late_s > limit_s):
             yield _failing(txn, each, stuck=stuck, since=due if late_s > 0 else seconds_of(each.get("since")))
-
-
-def is_outage(each: Mapping[str, Any]) -> bool:
-    """Whether this item of `waiting_for` is delayed by an outage, so that nothing shows the step itself to be at fault.
-
-    A step whose participant has just come back counts too, until its first attempt there has ended.
-    """
-    trouble = each["trouble"] or ""
-    # Steps may be slow, so the leader does not count a participant as down when their requests time out.
-    is_silent = trouble.startswith((NO_ANSWER, STILL_WORKING))
-    return bool(each.get("down_since")) or cause_of(trouble) is not None or is_silent
 
 
 def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, since: float | None) -> Finding:
@@ -98,28 +85,33 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
     if by_hand.startswith(stop_and_check):
         by_hand += f"; afterwards, start {participant} again"
     if [row["branch"] for row in txn["branches"]] == [branch, DELIVERED]:
-        give_up = (
-            "save the data of each stuck event with `outlast tx show GID --json`, and then "
-            "give up the subscriber's stuck events on this topic: "
-            f"outlast tx give-up --participant {participant} --topic {branch}"
-        )
         if covers := txn.get("covers"):
-            by_hand = f"{'' if stuck else 'wait until it is stuck, '}{give_up}"
-            by_hand += f" --force (this includes all {len(covers)} events of this batch)"
+            by_hand = (
+                f"{'' if stuck else 'wait until the batch is stuck, '}save its data with `outlast tx show {gid} "
+                f"--json`, and then give up all {len(covers)} events of the batch: outlast tx give-up {gid}"
+            )
         elif stuck and each["for"] == "step" and not is_outage(each):
-            by_hand = f"{give_up}; or skip only this event: {resolve} --commit --note '...'"
+            by_hand = (
+                "save the data of each stuck event with `outlast tx show GID --json`, and then give up the "
+                f"subscriber's stuck events on this topic: outlast tx give-up --participant {participant} --topic "
+                f"{branch}; or skip only this event: {resolve} --commit --note '...'"
+            )
     said = each["trouble"] or "no answer"
     first = (
         f"fix the cause in {participant}. Outlast retries within a minute, and shows the last error until then. If you "
         "cannot fix the cause,"
     )
-    if has_ended_transaction(said):
+    if each.get("down_since"):
+        first = f"start {participant}, or make it reachable. The step is then retried immediately. If you cannot,"
+    elif has_ended_transaction(said):
         first = (
             f"fix the function in {participant}. Check the data, because part of its work may be committed, possibly "
             "more than once. The participant may refuse to run the function again (`outlast help ERRORS`). If the step "
             "stays stuck, resolve it, and make only the changes that are missing:"
         )
     what = f"participant {participant} keeps failing to {what} the step {branch}"
+    if each.get("down_since"):
+        what = f"the step {branch} is waiting for participant {participant}, which is down"
     if is_unsendable:
         what = f"the step {branch} cannot be sent to {participant}"
         first = "retries cannot supply the missing result, so"

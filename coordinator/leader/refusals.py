@@ -73,9 +73,8 @@ def require_no_batch_given_up(txn: Transaction, name: str, outcome: Decision) ->
         raise Conflict(
             f"{txn.gid} is a batch of {len(txn.covers)} events, and resolving {name} as committed would give up all of "
             f"them; nothing was done. Start {handler.participant}: the batch is then completed or split. To give up "
-            f"all its stuck events on this topic, run `outlast tx give-up --participant {handler.participant} --topic "
-            f"{name} --force`. Do not resolve the batch as aborted instead: if {handler.participant} has already "
-            "handled it, every event takes effect twice",
+            f"the whole batch, run `outlast tx give-up {txn.gid}`. Do not resolve the batch as aborted instead: if "
+            f"{handler.participant} has already handled it, every event takes effect twice",
             code="is_batch",
         )
 

@@ -183,14 +183,14 @@ def test_a_batch_whose_subscriber_does_not_answer_is_given_up_as_a_whole(shop, m
     assert ", in a batch of 3" in shop.run("flow", "b")
     refusal = shop.run("tx", "resolve", gid, "--branch", "placed", "--commit", status=1)
     assert f"{gid} is a batch of 3 events" in refusal
-    assert "outlast tx give-up --participant stock --topic placed --force" in refusal
+    assert f"outlast tx give-up {gid}" in refusal
     assert shop.stuck()["decision"] is None
     (todo,) = [each["todo"] for each in shop.json("doctor")["findings"] if each["code"] == "step_stuck"]
-    assert "--force (this includes all 3 events of this batch)" in todo
+    assert f"give up all 3 events of the batch: outlast tx give-up {gid}" in todo
     assert "tx resolve" not in todo
     give_up = ("tx", "give-up", "--participant", "stock", "--topic", "placed", "--yes")
     assert "keeping 3 events" in shop.run(*give_up, status=1)
-    output = shop.run(*give_up, "--force")
+    output = shop.run("tx", "give-up", gid, "--yes")
     assert output.startswith("3 given up")
     assert "take a new backup" in output
     assert "placed done (set by an operator)" in shop.run("tx", "list")

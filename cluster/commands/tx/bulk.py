@@ -59,6 +59,7 @@ async def apply_to_all(
     if_none: str,
     as_json: bool,
     count_of: Callable[[str], int] = lambda _gid: 1,
+    settled: Mapping[str, str] | None = None,
 ) -> int:
     """Run `action` for each gid, several at a time, print the results, and return the exit status.
 
@@ -66,9 +67,11 @@ async def apply_to_all(
     results: the description and exit status of each possible result. It must include `FAILURES`.
     if_none: the message to print if there are no gids.
     count_of: how many items a gid stands for in the printed summary, such as the events of a batch.
+    settled: the results of further gids, which need no action.
     """
     ends = dict.fromkeys(gids, "unanswered")
     left = deque(ends)
+    ends |= settled or {}
     troubles: dict[str, str] = {}
     heard = 0
 

@@ -8,21 +8,22 @@ from typing import Any, Final
 
 from outlast.participants.cli.argument_types import a_text
 
-from ...doctor.sagas import is_outage
 from ...http_client import Caller
+from ...outages import is_outage
 from ...response_checks import transaction
 from ..nodes import with_nodes
 from ..options import show_examples
-from ..terminal import FAILED, OK, USAGE, complain
+from ..terminal import FAILED, OK, USAGE, complain, print_json
 from ..times import a_date
 from .bulk import EACH_WITHIN_S, FAILURES, apply_to_all, objection, some
 from .listing import filters_of, pages, require_registered, require_subscribed
-from .output import a_key, event_keys_of, path_to
+from .output import a_gid, a_key, event_keys_of, path_to
 
 _RESULTS: Final = {
     "given_up": ("given up", OK),
     "handled": ("handled in the meantime", OK),
     "split": ("split into single events and not given up (run this command again once they are stuck)", FAILED),
+    "kept": ("kept", OK),
     **FAILURES,
 }
 
@@ -36,25 +37,34 @@ def give_up_arguments(command: argparse.ArgumentParser) -> None:
     """Adds the arguments of `outlast tx give-up`."""
     command.set_defaults(run=give_up)
     show_examples(command, "outlast tx give-up --participant mail --topic order.placed --note 'sent by hand'")
+    command.add_argument("gid", type=a_gid, nargs="*", help="only the event or batch that this saga delivers")
     command.add_argument("--participant", type=a_text, metavar="NAME", help="only events for this subscriber")
     command.add_argument("--topic", type=a_text, help="only events with this topic")
     command.add_argument("--key", type=a_key, help="only events with exactly this key")
     command.add_argument("--since", type=a_date, metavar="TIME", help="only events that were first sent since TIME")
     command.add_argument("--until", type=a_date, metavar="TIME", help="like --since, but before TIME")
     command.add_argument("--note", metavar="TEXT", help="an explanation, stored with each event's saga")
-    command.add_argument(
-        "--force", action="store_true", help="give up events even while their subscriber or its database is down"
-    )
+    command.add_argument("--force", action="store_true", help="also give up events that an outage or a lock delays")
     command.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
 def give_up(arguments: argparse.Namespace) -> int:
     """Give up the selected events."""
-    if not any((arguments.participant, arguments.topic, arguments.key, arguments.since, arguments.until)):
-        return complain("nothing was given up: select events with a filter such as --participant or --topic", USAGE)
+    if not arguments.gid and not _has_filters(arguments):
+        return complain(
+            "nothing was given up: select events with a filter such as --participant or --topic, or by gid", USAGE
+        )
     events: dict[str, dict[str, Any]] = {}
     if (status := with_nodes(arguments, partial(_find, events))) != OK:
         return status
+    is_explicit = arguments.gid or arguments.key is not None or arguments.force
+    kept = {} if is_explicit else _keep_during_outage(events)
+    if kept and not events:
+        if arguments.json:
+            print_json({result: [*kept] if result == "kept" else [] for result in _RESULTS})
+        return complain(f"nothing was given up: {_why_kept(kept)}", FAILED)
+    if kept:
+        complain(_why_kept(kept), OK)
     if events and not arguments.yes:
         count = sum(len(event_keys_of(txn)) for txn in events.values())
         are, them = ("event is", "it") if count == 1 else ("events are", "them")
@@ -62,21 +72,25 @@ def give_up(arguments: argparse.Namespace) -> int:
         question = f"Give {them} up? Outlast will not deliver {them} again, and will discard the data."
         if (why := objection(found, question)) is not None:
             return complain(f"nothing was given up{why}", FAILED)
-    return with_nodes(arguments, partial(_give_up_all, events))
+    return with_nodes(arguments, partial(_give_up_all, events, kept))
 
 
 async def _find(events: dict[str, dict[str, Any]], arguments: argparse.Namespace, caller: Caller) -> int:
     """Add the sagas of all selected events to `events`, by gid. If there are none, report any likely mistake."""
     events |= await _undelivered(arguments, caller, stuck=True)
+    if others := [gid for gid in arguments.gid if gid not in events]:
+        return complain(
+            f"nothing was given up: {some(others)} {'does' if len(others) == 1 else 'do'} not deliver a stuck event"
+            f"{' that matches the filters' if _has_filters(arguments) else ''}. See `outlast tx list --state stuck`",
+            FAILED,
+        )
     if arguments.key is not None and (batches := [gid for gid, txn in events.items() if txn.get("covers")]):
         return complain(
             f"nothing was given up: the event is in the batch {some(batches)}, whose subscriber has not reported "
             "whether it has handled the batch. Start the subscriber, or give up the whole batch by passing "
-            "--force instead of --key",
+            "its gid instead of --key",
             FAILED,
         )
-    if arguments.key is None and not arguments.force and (kept := _keep_during_outage(events)):
-        return complain(kept, OK) if events else complain(f"nothing was given up: {kept}", FAILED)
     if events:
         return OK
     if pending := await _undelivered(arguments, caller, stuck=False):
@@ -94,26 +108,32 @@ async def _find(events: dict[str, dict[str, Any]], arguments: argparse.Namespace
     return OK
 
 
-def _keep_during_outage(events: dict[str, dict[str, Any]]) -> str | None:
-    """Remove the events that an outage delays from `events`. Returns an explanation if there are any.
+def _keep_during_outage(events: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Remove the events that an outage or a lock delays from `events`, and return them.
 
     An outage makes all of a subscriber's events stuck, including those that its handler can process. Operators cause
     such an outage themselves when they stop the subscriber to handle one bad event by hand.
     """
-    kept = [
-        events.pop(gid)
+    return {
+        gid: events.pop(gid)
         for gid, txn in list(events.items())
         # A batch whose handler fails is split, so a batch gets stuck only if its subscriber does not answer.
         if txn.get("covers") or any(map(is_outage, txn["waiting_for"]))
-    ]
-    if not kept:
-        return None
-    count = sum(len(event_keys_of(txn)) for txn in kept)
+    }
+
+
+def _why_kept(kept: Mapping[str, dict[str, Any]]) -> str:
+    count = sum(len(event_keys_of(txn)) for txn in kept.values())
     return (
         f"keeping {count} {'event' if count == 1 else 'events'} that the handler may be able to process "
-        f"({some(map(_described, kept), separator='; ')}). The subscriber or its database is down or not responding. "
-        "Run this command again when it is back, or select an event with --key, or pass --force"
+        f"({some(map(_described, kept.values()), separator='; ')}). The subscriber or its database is down or not "
+        "responding, or the handler is waiting for a lock. Fix that, and run this command again. To give up such "
+        "events anyway, select them by gid or --key, or pass --force"
     )
+
+
+def _has_filters(arguments: argparse.Namespace) -> bool:
+    return any((arguments.participant, arguments.topic, arguments.key, arguments.since, arguments.until))
 
 
 def _filters(arguments: argparse.Namespace) -> str:
@@ -142,6 +162,7 @@ def _is_selected(txn: dict[str, Any], arguments: argparse.Namespace, *, stuck: b
     waiting = [each for each in txn.get("waiting_for", ()) if each["branch"] == handler["branch"]]
     return (
         any(each.get("stuck") or not stuck for each in waiting)
+        and (not arguments.gid or txn["gid"] in arguments.gid)
         and arguments.participant in (None, handler["participant"])
         and arguments.topic in (None, handler["branch"])
         and arguments.key in (None, *keys)
@@ -153,7 +174,12 @@ def _described(txn: dict[str, Any]) -> str:
     return f"{handler['branch']} {some(event_keys_of(txn))} for {handler['participant']}"
 
 
-async def _give_up_all(events: Mapping[str, dict[str, Any]], arguments: argparse.Namespace, caller: Caller) -> int:
+async def _give_up_all(
+    events: Mapping[str, dict[str, Any]],
+    kept: Mapping[str, dict[str, Any]],
+    arguments: argparse.Namespace,
+    caller: Caller,
+) -> int:
     """Resolve each event's handler step as done, and acknowledge the resolution."""
     unchanged: set[str] = set()
     given_up: list[str] = []
@@ -179,7 +205,8 @@ async def _give_up_all(events: Mapping[str, dict[str, Any]], arguments: argparse
         _RESULTS,
         if_none="no stuck event matches the filters",
         as_json=arguments.json,
-        count_of=lambda gid: len(event_keys_of(events[gid])),
+        count_of=lambda gid: len(event_keys_of(events.get(gid) or kept[gid])),
+        settled=dict.fromkeys(kept, "kept"),
     )
     if given_up and not arguments.json:
         print(f"given up: {some(given_up, separator='; ')}", file=sys.stderr)

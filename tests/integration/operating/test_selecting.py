@@ -315,14 +315,24 @@ def test_events_that_only_an_outage_delays_are_not_given_up_by_accident(client, 
     advice = " ".join(capsys.readouterr().out.split())
     assert "give-up --participant desk" in advice
     assert "give-up --participant mail" not in advice
+    main(["doctor", "--json"])
+    critical = [each for each in json.loads(capsys.readouterr().out)["findings"] if each["severity"] == "critical"]
+    codes = [each["code"] for each in critical]
+    assert codes[-4:] == ["step_stuck"] * 4, "their causes come first"
 
     assert "keeping 3 events" in tx("give-up", "--participant", "mail", "--yes", status=1)
+    assert main(["tx", "give-up", "--participant", "mail", "--yes", "--json"]) == 1
+    results = json.loads(capsys.readouterr().out)
+    assert (len(results["kept"]), results["given_up"]) == (3, [])
     assert main(["tx", "give-up", "--topic", "placed", "--yes"]) == 0
     printed = capsys.readouterr()
-    assert printed.out == "1 given up\n"
+    assert printed.out == "1 given up; 1 kept\n"
     assert "keeping 1 event that the handler may be able to process (placed 7 for mail)" in printed.err
     wait_until(lambda: stuck() == waiting_for_mail, "only the failing event is gone")
 
     assert tx("give-up", "--key", "8", "--yes") == "1 given up\n"
-    assert tx("give-up", "--participant", "mail", "--force", "--yes") == "2 given up\n"
+    gid = next(gid for gid in results["kept"] if event_keys_of(json.loads(tx("show", gid, "--json"))) == ["9"])
+    assert "no-such-1-1 does not deliver" in tx("give-up", gid, "no-such-1-1", "--yes", status=1)
+    assert tx("give-up", gid, "--yes") == "1 given up\n"
+    assert tx("give-up", "--participant", "mail", "--force", "--yes") == "1 given up\n"
     wait_until(lambda: not stuck(), "no event is stuck")

@@ -13,8 +13,8 @@ from outlast.cluster.doctor.mariadb import MariaDbFacts, Transaction
 from outlast.cluster.doctor.participants import ParticipantFacts
 from outlast.cluster.doctor.postgres import Lock, PostgresFacts, Prepared, Waiter, waiters_behind
 from outlast.cluster.doctor.prepared import GidStatus, PreparedBranch, TransactionStatus, judge, status_of
-from outlast.cluster.doctor.sagas import is_outage
 from outlast.cluster.local.layout import Running, write_running
+from outlast.cluster.outages import is_outage
 from outlast.cluster.response_checks import NODE, fits
 from outlast.participants.mariadb.names import Xid
 from tests.support.doctor_facts import facts_of, says
@@ -376,12 +376,20 @@ def test_a_branch_that_cannot_commit_but_is_still_prepared_gets_its_own_advice()
         ("its database cannot be reached or does not accept writes", None, True),
         ("no answer within 5 s", None, True),
         ("the participant was still working on it", None, True),
+        ("locked", None, True),
+        ("locked: orders: held by pid 7", None, True),
+        ("connection_lost", None, True),
+        ("locked_account", None, False),
         ("operation_failed", None, False),
         ("too_slow", None, False),
     ],
 )
 def test_an_outage_is_told_apart_from_a_failing_step(trouble, down_since, expected):
     assert is_outage({"trouble": trouble, "down_since": down_since}) is expected
+
+
+def test_a_connection_error_that_the_operation_raises_is_a_failing_step():
+    assert not is_outage({"trouble": "connection_lost", "down_since": None, "exception": "FileNotFoundError: a.pdf"})
 
 
 def test_the_advice_for_a_lost_record_puts_a_backup_before_a_manual_repair():
