@@ -27,7 +27,7 @@ from outlast.cluster.replication.solo import SoloLog
 from outlast.cluster.replication.storage.disk import NO_ROOM, create_folder
 
 from .config import ConfigError, NodeConfig, split_address
-from .credentials import Credentials
+from .credentials import Credentials, exposure_warning
 from .descriptors import make_room
 from .http.audit import AUDIT_LOGGER
 from .http.routes.kill_on_request import Trial
@@ -73,6 +73,8 @@ def run(config: NodeConfig, *, rejoin: bool = False, clock: Clock | None = None,
     set_up_log({"node": config.node}, force=True, cluster=config.cluster, names=[peer.id for peer in config.nodes])
     if config.callers_file is not None:
         logging.getLogger(AUDIT_LOGGER).setLevel(logging.INFO)  # whatever OUTLAST_LOG_LEVEL says
+    if (warning := exposure_warning(config)) is not None:
+        _log.warning("%s", warning)
     set_up_tracing({"service.name": "outlast", "service.instance.id": config.node})
     gc.set_threshold(_GC_THRESHOLD)
     freeze_imported_modules()

@@ -2,6 +2,8 @@
 
 import hmac
 import os
+import shlex
+import stat
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -19,6 +21,23 @@ _SUFFIX: Final = ".token"
 def participant_token_path(folder: Path, participant: str) -> Path:
     """The file in `participants.token_folder` with the token that nodes send to this participant."""
     return folder / f"{_PREFIX}{participant}{_SUFFIX}"
+
+
+def exposure_warning(config: NodeConfig) -> str | None:
+    """Return a warning if the configuration file contains credentials, and every user of the machine can read it.
+
+    A token file with such a mode is refused. This file is not, because earlier releases accept it.
+    """
+    if config.source is None:
+        return None
+    path = config.source.path
+    inline = [name for name in ("secret", "token", "participant_token") if name in config.source.values]
+    if not inline or not os.path.isfile(path) or not path.stat().st_mode & stat.S_IROTH:
+        return None
+    return (
+        f"every user of this machine can read {path}, which contains credentials ({', '.join(inline)}). Run `chmod o= "
+        f"{shlex.quote(str(path))}`, or use {', '.join(f'{name}_file' for name in inline)} instead"
+    )
 
 
 class Credentials:

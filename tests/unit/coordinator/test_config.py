@@ -16,6 +16,7 @@ from outlast.coordinator.config import (
     Timing,
     TlsFiles,
 )
+from outlast.coordinator.credentials import exposure_warning
 from outlast.coordinator.levels import NEWEST
 
 SECRET = "0123456789abcdef"
@@ -229,6 +230,22 @@ def test_no_limit_may_be_zero_or_less(kind):
 def test_relations_between_settings_are_checked_where_they_are_set(build, complaint):
     with pytest.raises(ConfigError, match=complaint):
         build()
+
+
+def test_only_a_world_readable_file_with_credentials_gets_a_warning(tmp_path):
+    def warning(text, mode):
+        path.write_text(text)
+        path.chmod(mode)
+        return exposure_warning(NodeConfig.load(path))
+
+    path = tmp_path / "node.toml"
+    (tmp_path / "secret").touch(0o600)
+    (tmp_path / "secret").write_text(SECRET)
+    exposed = warning(f'token = "{SECRET}"{TOML}', 0o644)
+    assert "contains credentials (secret, token)" in exposed
+    assert SECRET not in exposed
+    assert warning(TOML, 0o640) is None
+    assert warning(TOML.replace(f'secret = "{SECRET}"', 'secret_file = "secret"'), 0o644) is None
 
 
 def test_secrets_are_not_shown():
