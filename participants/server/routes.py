@@ -104,6 +104,7 @@ class ServedManager:
         }
         assert self._routes.keys() == METHODS.keys()
         self._warn_again_at = 0.0
+        self._has_opened = False
 
     def _heard(self, envelope: Envelope, answer: Answer) -> None:
         if isinstance(envelope.message, StepRequest):
@@ -173,6 +174,7 @@ class ServedManager:
                 f"{type(self._manager).__name__}.open must be an `async def` that returns the prepared branches. In a "
                 "subclass, end it with `return await super().open()`"
             )
+        self._has_opened = True
         return found
 
     def begin(self, found: Sequence[InDoubt], *, tls: ssl.SSLContext | bool) -> None:
@@ -196,5 +198,11 @@ class ServedManager:
     async def close(self) -> None:
         """Closes the manager."""
         await self._listings.stop()
-        await self._manager.close()
+        try:
+            await self._manager.close()
+        except Exception as error:
+            if self._has_opened:
+                raise
+            # A `close` that needs what `open` sets up must not hide the reason why `open` failed.
+            _log.warning("the participant failed to start, and closing it failed too: %r", error)
         self._metrics.close()

@@ -497,3 +497,16 @@ class OpenWithoutReturn(Blind):
 async def test_a_mistake_at_startup_is_explained(tmp_path, kind, advice):
     with pytest.raises(TypeError, match=advice):
         await start(kind(tmp_path / "records.db"))
+
+
+async def test_a_close_that_needs_what_open_sets_up_does_not_hide_why_open_failed(tmp_path, caplog):
+    class Connecting(Blind):
+        async def open(self):
+            raise ConnectionRefusedError("the broker is down")
+
+        async def close(self):
+            await self.connection.close()
+
+    with pytest.raises(ConnectionRefusedError, match="the broker is down"):
+        await start(Connecting(tmp_path / "records.db"))
+    assert "closing it failed too: AttributeError" in caplog.text
