@@ -422,7 +422,10 @@ def _node(says: Mapping[str, Any]) -> Iterable[Finding]:
             Severity.WARNING,
             "node_joining",
             "the node started without a log, and is not a voter until it has caught up",
-            "wait; the node's log shows its progress" if says["leader"] else "the node needs a leader to catch up",
+            "wait; the node's log shows its progress"
+            if says["leader"]
+            else "the node needs a leader to catch up. If the cluster has one, look in the leader's log for the reason "
+            "why the two are not connected",
         )
 
 

@@ -67,7 +67,9 @@ def only_reads(where: str) -> Finding:
     return finding(where, Severity.WARNING, "read_only", what, todo)
 
 
-def standby_away(where: str, waiting: tuple[int, float], todo: str) -> Iterable[Finding]:
+def standby_away(
+    where: str, waiting: tuple[int, float], todo: str, *, effect: str = "every branch is blocked"
+) -> Iterable[Finding]:
     """Report commits that have been waiting too long for a standby.
 
     waiting: the number of waiting commits, and the longest wait in seconds.
@@ -75,10 +77,7 @@ def standby_away(where: str, waiting: tuple[int, float], todo: str) -> Iterable[
     commits, age_s = waiting
     if age_s > _STANDBY_AWAY_S:
         subject = "1 commit has" if commits == 1 else f"{commits} commits have"
-        what = (
-            f"{subject} waited up to {age_s:.0f} s for a standby, so every branch is blocked; the problem may have "
-            "begun earlier"
-        )
+        what = f"{subject} waited up to {age_s:.0f} s for a standby, so {effect}; the problem may have begun earlier"
         yield finding(where, Severity.CRITICAL, "standby_away", what, todo)
 
 

@@ -320,8 +320,9 @@ def judge(
 def _branch(facts: MariaDbFacts, xid: Xid, holder: Transaction | None) -> PreparedBranch:
     its = read_name(xid)
     first = ""
-    if _is_read_only(facts) and facts.replica.is_replica:
-        first = " (on the primary only; ending the branch on this replica can stop its replication)"
+    # Without the privilege to see its channels, a stopped replica can be recognized only by being read-only.
+    if _is_read_only(facts) and (facts.replica.is_replica or facts.replica.channels is None):
+        first = " (on the primary only; ending the branch on a replica can stop its replication)"
     elif holder is not None and holder.connection:
         first = (
             f" (first KILL {holder.connection}, and wait until that connection has left INNODB_TRX; until then, "
@@ -486,9 +487,17 @@ def _replication(facts: MariaDbFacts) -> Iterable[Finding]:
             "replication is asynchronous: a failover to a replica can lose prepared and committed branches",
             f"if a replica may take over, turn on {source}_enabled (`outlast help MARIADB`)",
         )
-    yield from standby_away(
-        facts.where,
-        facts.unreplicated,
+    yield from _replica_away(facts)
+
+
+def _replica_away(facts: MariaDbFacts) -> Iterable[Finding]:
+    source = facts.flavor.semi_sync_source
+    turn_off = f"SET GLOBAL {source}_enabled = OFF"
+    if _is_read_only(facts) and facts.replica.is_replica:
+        todo = f"unless this replica should have a semisynchronous replica of its own, run: {turn_off}"
+        return standby_away(facts.where, facts.unreplicated, todo, effect="this replica has stopped applying changes")
+    todo = (
         f"make sure that a replica is connected ({source.capitalize()}_clients) and responding. Alternatively, stop "
-        f"requiring one, and accept that a failover can lose data: SET GLOBAL {source}_enabled = OFF",
+        f"requiring one, and accept that a failover can lose data: {turn_off}"
     )
+    return standby_away(facts.where, facts.unreplicated, todo)

@@ -185,6 +185,12 @@ async def look(where: str, dsn: str) -> PostgresFacts:
     if dialer.has_several_hosts:
         survey = await dialer.survey()
         facts.has_several_hosts, facts.divergence = True, survey.divergence or survey.separate_primaries
+        if facts.divergence is not None:
+            host, _timeline = dialer.server
+            facts.where += f" (host {host})"
+            facts.divergence += (
+                f". The other findings describe only {host}, so choose the server to keep before you act on them"
+            )
     return facts
 
 

@@ -595,6 +595,11 @@ async def test_the_doctor_reports_a_replica_that_has_stopped_at_an_unknown_xid(k
         report, known = Report(), {gid: TransactionStatus(kind=GidStatus.FORGOTTEN)}
         judge(await look("db", pair.replica.dsn("test")), report, cluster="shop", known=known, limit_s=60)
         assert "on the primary only" in report.findings[0].todo
+        await pair.replica.single("STOP REPLICA")
+        report, unprivileged = Report(), pair.replica.dsn("test").replace("root@", f"{bench.user}@")
+        judge(await look("db", unprivileged), report, cluster="shop", known=known, limit_s=60)
+        assert "on the primary only" in report.findings[0].todo
+        await pair.replica.single("START REPLICA")
         assert await insist(bench.commit, gid) == acked(gid)
         await bench.stop()
 

@@ -431,6 +431,7 @@ async def test_a_former_primary_that_comes_back_is_not_used(caplog):
             report = Report()
             judge(await look("db", old_first), report, cluster=None, known={}, limit_s=60)
             assert {"several_primaries", "votes_not_replicated"} <= {each.code for each in report.findings}
+            assert all(str(pair.primary.folder) in each.where for each in report.findings), "the inspected host"
 
             await pair.standby.kill()
             for _ in range(3):

@@ -13,6 +13,7 @@ from outlast.cluster.doctor.mariadb import MariaDbFacts, Transaction
 from outlast.cluster.doctor.participants import ParticipantFacts
 from outlast.cluster.doctor.postgres import Lock, PostgresFacts, Prepared, Waiter, waiters_behind
 from outlast.cluster.doctor.prepared import GidStatus, PreparedBranch, TransactionStatus, judge, status_of
+from outlast.cluster.doctor.replicas import Channel, ReplicaFacts
 from outlast.cluster.local.layout import Running, write_running
 from outlast.cluster.outages import is_outage
 from outlast.cluster.response_checks import NODE, fits
@@ -228,6 +229,17 @@ def test_commits_that_wait_for_a_standby_are_critical_after_a_moment():
         there = MariaDbFacts(where="other", settings=MARIADB, unreplicated=(3, age_s))
         mariadb.judge(there, report, cluster="shop", known={}, limit_s=60)
         assert [each.code for each in report.findings] == 2 * codes
+
+
+def test_a_replica_that_waits_for_a_replica_of_its_own_is_not_said_to_block_branches():
+    report = Report()
+    channel = Channel(source="db:3306", receiving="Yes", is_applying=True, receive_error=None, apply_error=None)
+    settings, replica = {**MARIADB, "read_only": "ON"}, ReplicaFacts(channels=[channel])
+    facts = MariaDbFacts(where="db", settings=settings, replica=replica, unreplicated=(1, 9.0))
+    mariadb.judge(facts, report, cluster="shop", known={}, limit_s=60)
+    (found,) = [each for each in report.findings if each.code == "standby_away"]
+    assert "this replica has stopped applying changes" in found.what
+    assert "lose data" not in found.todo
 
 
 def test_a_healthy_server_has_no_findings_and_one_that_was_not_reached_is_not_healthy():
