@@ -359,8 +359,8 @@ def _explain(arguments: argparse.Namespace, made: _Made) -> None:
         print(f"  OUTLAST_NODE={nodes[0]} outlast node --config node.toml")
     if arguments.add_node:
         print(
-            "Add the new [[nodes]] entries to node.toml on the other nodes, and restart them (`outlast help "
-            "OPERATIONS`)."
+            "If the cluster has several nodes, add the new [[nodes]] entries to each node.toml, and restart the nodes "
+            'one at a time. If it has only one, follow "From one node to three" instead (`outlast help OPERATIONS`).'
         )
     has_tokens = any(folder.glob("caller-*.token")) or not has_roles
     if made.token is not None and has_tokens and len(made.files) > len(arguments.client):

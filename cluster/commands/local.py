@@ -323,15 +323,28 @@ async def _remote_status(arguments: argparse.Namespace, caller: Caller) -> int:
     if arguments.json:
         print_json(says)
     else:
-        print(f"cluster {says['cluster']}, " + ("no leader" if says["leader"] is None else f"{says['leader']} leads"))
+        print(f"cluster {says['cluster']}, {_leadership(says)}")
         lines = []
         for row in says["nodes"]:
             state = role_name(row.get("role")) if row.get("reachable", True) else f"unreachable from {says['node']}"
+            if state == "follower" and _is_waiting_to_rejoin(says):
+                state = "reachable"  # it may be the leader
             notes = "".join(f"; {note}" for note in (*remarks(row, says), row.get("trouble")) if note)
             lines.append((row["id"], row["url"], f"{state}{notes}"))
         _print_table(lines, (10, 32))
         _show_summary(says)
     return OK if says["ready"] else complain(_why_not_ready(says), FAILED)
+
+
+def _is_waiting_to_rejoin(says: dict[str, Any]) -> bool:
+    """Whether the node needs permission to rejoin. Until it has that, it does not learn who leads."""
+    return says["role"] == "joining" and says["leader"] is None and bool(says.get("trouble"))
+
+
+def _leadership(says: dict[str, Any]) -> str:
+    if _is_waiting_to_rejoin(says):
+        return f"leader unknown to {says['node']}"
+    return "no leader" if says["leader"] is None else f"{says['leader']} leads"
 
 
 def _why_not_ready(says: dict[str, Any]) -> str:
@@ -340,6 +353,11 @@ def _why_not_ready(says: dict[str, Any]) -> str:
         return (
             f"{says['node']} has no leader, and cannot reach {', '.join(unreachable)}. Start the nodes that are down, "
             "or run `outlast doctor`"
+        )
+    if _is_waiting_to_rejoin(says):
+        return (
+            f"{says['node']} is waiting for permission to rejoin, and cannot tell whether the cluster has a leader. A "
+            "rejoin needs a leader, so check that with `outlast doctor`, which also shows the next step"
         )
     if says["leader"] is None and any(row.get("role") == "joining" and row.get("trouble") for row in says["nodes"]):
         return f"{says['node']} knows of no leader. A rejoin needs a leader, so run `outlast doctor` for the next step"

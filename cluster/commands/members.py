@@ -139,6 +139,10 @@ async def _rejoin(arguments: argparse.Namespace, caller: Caller) -> int:
                 OK,
             )
         _say(arguments, f"{node} is up to date, and is a {'voter' if node in voters(says) else 'learner'}")
+    # A rejoin of a healthy node succeeds too, so a mistyped name would otherwise go unnoticed.
+    for other in (row["id"] for row in says["nodes"] if row["id"] not in _named(arguments)):
+        if why := _awaited_rejoin(says, other):
+            complain(f"warning: {other} cannot vote yet: {why}", OK)
     if arguments.json:
         print_json(says)
     return OK

@@ -86,6 +86,8 @@ def _refused(arguments: argparse.Namespace, answer: ApiResponse, advice: str = "
         print_json(answer.body)
     if answer.status == 429:
         return complain(f"gave up because the cluster is overloaded: {answer.trouble}", FAILED)
+    if answer.status == 404 and not isinstance(answer.body, dict):
+        advice += ", which did not come from Outlast's API. Check the URL, including any path that a proxy needs"
     # After these errors the request may or may not have taken effect. Only a retry with the same key can tell.
     is_unknown = answer.status == 503 or answer.code == "internal"
     if not getattr(arguments, "only_shows", False):

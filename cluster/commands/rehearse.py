@@ -98,7 +98,7 @@ async def _rehearse(sandbox: Sandbox, lines: Iterable[str], but_for: Collection[
         return complain("no compensation was tested", FAILED)
     if invalid:
         count = "1 line was" if len(invalid) == 1 else f"{len(invalid)} lines were"
-        why = "each line must be one JSON object with the name and arguments of an operation"
+        why = "each line must be one JSON object with the name and arguments of an operation in --operations"
         return complain(f"{count} not rehearsed, starting with line {invalid[0]}: {why}", FAILED)
     if untested := sorted(attempted - before.keys() - wrong):
         return complain(f"every payload of {', '.join(untested)} was refused, so its compensation never ran", FAILED)

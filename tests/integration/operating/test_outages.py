@@ -109,6 +109,14 @@ async def test_each_loss_of_disks_leads_to_the_right_command(tmp_path):
         assert f"outlast members rejoin {first}" in await eventually(add_is_refused, "the leader knows of the loss")
         assert "outlast recover" not in (await outlast("doctor", *here)).stdout
         assert "A rejoin needs a leader" not in (await outlast("status", *here)).stderr
+        own_view = await outlast("status", "--url", cluster.url(first), "--wait", "0.1")
+        assert f"leader unknown to {first}" in own_view.stdout
+        assert "follower" not in own_view.stdout, "one of the others is the leader"
+
+        async def wrong_rejoin_warns():
+            return f"warning: {first} cannot vote yet" in (await outlast("members", "rejoin", second, *here)).stderr
+
+        await eventually(wrong_rejoin_warns, f"{second} knows of the loss")
 
         await cluster.kill(second)
         recovery = await outlast("recover", "--config", cluster.data / second / "node.toml")

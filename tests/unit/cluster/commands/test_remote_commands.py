@@ -1,6 +1,9 @@
 """Tests commands that select nodes with `--url` or with environment variables."""
 
 import json
+import threading
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
@@ -33,6 +36,16 @@ def test_status_shows_the_view_of_one_node(outlast, node):
     assert "n1 leads" in outlast("status")
     assert json.loads(outlast("status", "--json"))["leader"] == "n1"
     assert "n1 leads" in outlast("status", "--url", node)
+
+
+def test_a_404_from_another_server_points_to_the_url(outlast, tmp_path):
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            message = outlast("tx", "list", "--url", f"http://127.0.0.1:{server.server_port}", status=1)
+        finally:
+            server.shutdown()
+    assert "did not come from Outlast's API. Check the URL" in message
 
 
 def test_an_explicit_data_directory_overrides_the_environment(outlast, tmp_path):
