@@ -58,7 +58,7 @@ def backup(arguments: argparse.Namespace) -> int:
     if str(arguments.file) == "-":
         return complain("a backup cannot be written to standard output; give a file name", USAGE)
     if arguments.file.exists():
-        raise ProcessTrouble(f"{arguments.file} is there already, so no backup was made; choose another name")
+        raise ProcessTrouble(f"{arguments.file} already exists, so no backup was made; choose another name")
     return with_nodes(arguments, _backup)
 
 
@@ -73,7 +73,8 @@ async def _backup(arguments: argparse.Namespace, caller: Caller) -> int:
                 raise
             continue
         except (Unreachable, CopyBroken) as error:
-            last = error if isinstance(error, Unreachable) else Unreachable(f"{url}: {error}")
+            if not isinstance(last, ApiResponse):  # a node's response explains more than a failed connection
+                last = error if isinstance(error, Unreachable) else Unreachable(f"{url}: {error}")
             continue
         if not isinstance(found, ApiResponse):
             _show(arguments, file, *found)
@@ -345,7 +346,8 @@ async def upload_backup(
                     f"{url}/v1/restore?above_epoch={above}", parts_of(file), size=size, stall_s=_STALL_S
                 )
             except NotConnected as error:
-                last = error
+                if not isinstance(last, ApiResponse):  # a node's response explains more than a failed connection
+                    last = error
                 continue
             except Unverified as error:
                 if not caller.can_skip(error):
@@ -398,7 +400,14 @@ async def _leave_out(arguments: argparse.Namespace, caller: Caller) -> int:
         advice = "; restore the backup first, then use --without" if arguments.file and answer.status == 409 else ""
         return complain(answer.trouble + advice, FAILED)
     complain(_ONE_SIDED.format(name=arguments.without), OK)
-    _show_status(arguments, reconciliation(answer))
+    # The hazards are marked only as the reconciliation proceeds, so an immediate listing would miss them.
+    found = await await_reconciliation(caller, min(arguments.wait, _QUIET_S))
+    if found["open"] and not found["waiting_for"] and arguments.wait > _QUIET_S:
+        found = await await_reconciliation(caller, arguments.wait - _QUIET_S)
+    _show_status(arguments, found)
+    if found["open"]:
+        waiting = f": it is still waiting for {', '.join(found['waiting_for'])}" if found["waiting_for"] else ""
+        complain(f"warning: the reconciliation has not ended{waiting}. Check it with `outlast restore --status`", OK)
     return OK
 
 

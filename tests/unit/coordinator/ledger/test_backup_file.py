@@ -7,9 +7,13 @@ from dataclasses import replace
 
 import msgpack
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 from msgspec import structs
 
 from outlast.cluster.cli import main
+from outlast.cluster.commands.backup import upload_backup
+from outlast.cluster.http_client import Caller
 from outlast.coordinator.config import Limits
 from outlast.coordinator.http.rendering import date
 from outlast.coordinator.ledger.backup_file import CopyBroken, CopyHeader, CopyReader, cut, written
@@ -140,6 +144,23 @@ async def test_concurrent_backups_are_limited():
         await participant.stop()
 
 
+async def test_a_node_that_is_down_does_not_hide_the_explanation_of_another(tmp_path, capsys):
+    async def not_ready(request):
+        await request.read()
+        return web.json_response({"code": "no_leader", "detail": "start all nodes"}, status=503)
+
+    app = web.Application()
+    app.router.add_route("*", "/{path:.*}", not_ready)
+    (tmp_path / "empty").touch()
+    async with TestServer(app) as server:
+        urls = [str(server.make_url("")), "http://127.0.0.1:9"]
+        words = ["backup", str(tmp_path / "x"), "--url", urls[0], "--url", urls[1]]
+        assert await asyncio.to_thread(main, words) == 1
+        assert "start all nodes" in capsys.readouterr().err
+        async with Caller(urls) as caller:
+            assert (await upload_backup(caller, tmp_path / "empty", 0, within_s=0)).trouble == "start all nodes"
+
+
 async def test_the_backup_command_keeps_only_complete_files(node, null, tmp_path, capsys):
     await node.register("p", null.url)
     assert (await node.submit("p")).status == 200
@@ -149,7 +170,7 @@ async def test_the_backup_command_keeps_only_complete_files(node, null, tmp_path
     assert (shown["transactions"], shown["undecided"], shown["bytes"]) == (1, 0, file.stat().st_size)
     assert file.stat().st_mode & 0o077 == 0
     assert await asyncio.to_thread(main, ["backup", str(file), "--url", node.url]) == 1
-    assert "there already" in capsys.readouterr().err
+    assert "already exists" in capsys.readouterr().err
     assert main(["backup", "-", "--url", node.url]) == 2
     assert "standard output" in capsys.readouterr().err
     assert main(["backup", "--verify", str(file)]) == 0

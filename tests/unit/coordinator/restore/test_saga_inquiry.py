@@ -298,10 +298,22 @@ async def test_the_advice_after_an_exclusion_lists_the_doubtful_sagas(shops, cap
         await life.node.register("a", life.servers[0].url, batch=True)
         at = ["--url", life.node.url]
         assert await asyncio.to_thread(main, ["restore", "--without", "b", *at]) == 0
-        advice = shlex.split(capsys.readouterr().err.partition("lists: outlast ")[2])
-        await eventually(lambda: life.txn(shops.gid).decision is ABORT)
+        printed = capsys.readouterr()
+        assert "nothing is left to reconcile" in printed.out
+        advice = shlex.split(printed.err.partition("lists: outlast ")[2].splitlines()[0])
         assert await asyncio.to_thread(main, [*advice, *at]) == 0
         assert shops.gid in capsys.readouterr().out
+
+
+@pytest.mark.slow
+async def test_excluding_the_wrong_participant_names_the_one_that_is_awaited(shops, capsys):
+    async with Shopping(shops) as life:
+        await life.restore()
+        await life.node.register("a", life.servers[0].url, batch=True)
+        await eventually(lambda: life.node.node.inquiry.status()["waiting_for"] == ["b"])
+        words = ["restore", "--without", "a", "--wait", "0.1", "--url", life.node.url]
+        assert await asyncio.to_thread(main, words) == 0
+        assert "the reconciliation has not ended: it is still waiting for b" in capsys.readouterr().err
 
 
 @pytest.mark.slow
