@@ -4,21 +4,49 @@ Both become stuck, but only the first may need to be given up. The second succee
 """
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from outlast.coordinator.connections import NO_ANSWER
-from outlast.coordinator.protocol.causes import CONNECTION_LOST, LOCKED, STILL_WORKING, cause_of
+from outlast.coordinator.protocol.causes import CONNECTION_LOST, LOCKED, STILL_WORKING, TOO_SLOW, cause_of
+
+_TEMPORARY: Final = frozenset(
+    {
+        LOCKED,
+        TOO_SLOW,
+        CONNECTION_LOST,
+        "busy",
+        "conflict",
+        "cut_short",
+        "deadlock",
+        "no_tables",
+        "not_prepared",
+        "out_of_resources",
+        "read_only_server",
+        "schema_changed",
+        "serialization_failure",
+        "storage_full",
+        "too_many_prepared",
+        "too_many_transactions",
+        "unsettled",
+    }
+)
+"""The reasons with which Outlast's participants report contention or a problem of their database (docs/ERRORS.md)."""
 
 
 def is_outage(wait: Mapping[str, Any]) -> bool:
-    """Whether this item of `waiting_for` is delayed by an outage or a lock, so the step itself may be healthy.
+    """Whether this item of `waiting_for` is delayed by an outage, a lock or overload, so the step may be healthy.
 
     A step whose participant has just come back counts too, until its first attempt there has ended.
     """
     trouble = wait["trouble"] or ""
-    # Steps may be slow, so the leader does not count a participant as down when their requests time out.
-    is_silent = trouble.startswith((NO_ANSWER, STILL_WORKING))
-    # An operation that raises an `OSError` is reported as a lost connection too, but along with its exception.
-    has_lost_database = cause_of(trouble) is not None or (trouble == CONNECTION_LOST and not wait.get("exception"))
-    is_locked = trouble.partition(":")[0] == LOCKED
-    return bool(wait.get("down_since")) or is_silent or has_lost_database or is_locked
+    # An operation's own `OSError` is reported as a timeout or a lost connection too, but along with its exception.
+    is_temporary = trouble.partition(":")[0] in _TEMPORARY and not wait.get("exception")
+    return bool(wait.get("down_since")) or is_temporary or cause_of(trouble) is not None or is_unanswered(wait)
+
+
+def is_unanswered(wait: Mapping[str, Any]) -> bool:
+    """Whether the last attempt is still running, or has timed out.
+
+    Steps may be slow, so the leader does not count their participant as down in that case.
+    """
+    return str(wait["trouble"]).startswith((NO_ANSWER, STILL_WORKING))

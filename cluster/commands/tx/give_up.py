@@ -32,6 +32,11 @@ _MORE_MAY_WAIT: Final = (
     "delivered next; if they get stuck too, run this command again"
 )
 
+_MAY_STILL_SUCCEED: Final = (
+    "warning: an attempt that is already running can still succeed. Before you handle an event manually, stop the "
+    "subscriber, and check its data"
+)
+
 
 def give_up_arguments(command: argparse.ArgumentParser) -> None:
     """Adds the arguments of `outlast tx give-up`."""
@@ -126,8 +131,8 @@ def _why_kept(kept: Mapping[str, dict[str, Any]]) -> str:
     count = sum(len(event_keys_of(txn)) for txn in kept.values())
     return (
         f"keeping {count} {'event' if count == 1 else 'events'} that the handler may be able to process "
-        f"({some(map(_described, kept.values()), separator='; ')}). The subscriber or its database is down or not "
-        "responding, or the handler is waiting for a lock. Fix that, and run this command again. To give up such "
+        f"({some(map(_described, kept.values()), separator='; ')}). The subscriber or its database is down or "
+        "overloaded, or the handler is waiting for a lock. Fix that, and run this command again. To give up such "
         "events anyway, select them by gid or --key, or pass --force"
     )
 
@@ -212,6 +217,8 @@ async def _give_up_all(
         print(f"given up: {some(given_up, separator='; ')}", file=sys.stderr)
     if events and status == OK and not arguments.json:
         print(_MORE_MAY_WAIT, file=sys.stderr)
+    if any(is_outage(wait) for gid in events.keys() - unchanged for wait in events[gid]["waiting_for"]):
+        complain(_MAY_STILL_SUCCEED, OK)
     if events.keys() - unchanged:  # a request that was not answered may have taken effect too
         complain("warning: take a new backup now. Restoring an older one could deliver events that you gave up", OK)
     return status
