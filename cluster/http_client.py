@@ -21,6 +21,7 @@ from outlast.coordinator.client.retries import backoff_s, jittered_s
 from outlast.coordinator.client.sender import retry_after_s
 from outlast.coordinator.client.tls import context_of
 from outlast.coordinator.config import ConfigError
+from outlast.coordinator.protocol.causes import one_line
 from outlast.coordinator.reading.addresses import (
     BAD_EXTENSIONS,
     NAME_KEPT_S,
@@ -89,7 +90,11 @@ class ApiResponse(NamedTuple):
     def trouble(self) -> str:
         """The message of a problem document, in one line."""
         if isinstance(self.body, dict):
-            return str(self.body.get("detail") or self.body.get("title") or f"status {self.status}")
+            if message := self.body.get("detail") or self.body.get("title"):
+                return str(message)
+            # A participant that asks for a retry sends only a reason.
+            if why := ": ".join(str(self.body[name]) for name in ("reason", "exception") if self.body.get(name)):
+                return f"status {self.status} ({one_line(why)})"
         return f"status {self.status}"
 
 

@@ -308,10 +308,12 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
         answering = sum(node.says is not None and node.url not in learners for node in facts.nodes)
         is_new = {says["role"] for says in said} == {"joining"}
         needed = "a new cluster needs all of them to form" if is_new else f"{majority} are needed"
+        joining = [] if is_new else [says["node"] for says in said if says["role"] == "joining"]
+        cannot_vote = f", but {', '.join(joining)} cannot vote before rejoining" if joining else ""
         why = (
             f"{', '.join(empty)} started without data"
             if empty
-            else f"{answering} of {size} nodes responded, and {needed}"
+            else f"{answering} of {size} nodes responded, and {needed}{cannot_vote}"
         )
         yield finding(
             "cluster",
@@ -350,7 +352,8 @@ def _nodes(facts: ClusterFacts) -> Iterable[Finding]:
     yield from credentials.judge(said, facts.loaded, (each["name"] for each in facts.participants or ()))
     yield from credentials.judge_issuers(facts.loaded, facts.expiries)
     yield from judge_capacity(said, facts.leader, facts.now)
-    if any(says.get("reconciling") for says in said):
+    # A node that has lost its data cannot know that the restore of its generation has happened.
+    if any(says.get("reconciling") and (says["role"] != "joining" or facts.leader is None) for says in said):
         yield finding(
             "cluster",
             Severity.WARNING,
@@ -570,7 +573,8 @@ def _stuck(txn: Mapping[str, Any], flight: InFlight) -> Finding:
         what=f"{txn['state']} for {lasting(flight.age_s)}: {'; '.join(flight.why)}",
         todo=(
             f"{remedy}: the leader resends the decision until it is acknowledged. If the participant is gone for "
-            "good, first end the branch in its database (`outlast help TROUBLESHOOTING`), and then record that: "
+            'good, first end the branch in its database. Follow "Resolve a branch manually" in `outlast help '
+            "TROUBLESHOOTING`, because a TCC reservation needs an extra step. Then record that: "
             f"outlast tx resolve {txn['gid']} --branch {branch} --{txn['decision']}"
             if decided
             else f"the transaction aborts at its timeout; to abort it now: outlast tx abort {txn['gid']}"

@@ -46,8 +46,8 @@ def _heuristic(txn: Mapping[str, Any]) -> Finding:
             where=f"transaction {gid}",
             what=f"the decision is to {txn['decision']}, but a participant cannot apply it: {names}",
             todo=(
-                f"{repair}, then record how the branch ended: "
-                f"outlast tx resolve {gid} --branch {branch} --commit|--abort --note '...'"
+                f"{repair}, then record how the branch ended, with --commit or --abort in place of OUTCOME: "
+                f"outlast tx resolve {gid} --branch {branch} OUTCOME --note '...'"
             ),
             since=seconds_of(txn["decided_at"]),
             about=(gid, *(row["branch"] for row in rows)),

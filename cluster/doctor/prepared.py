@@ -122,7 +122,8 @@ def _foreign(branch: PreparedBranch, cluster: str | None) -> Finding:
             if cluster is None
             else (
                 f"do not end the branch manually: {cluster} knows its outcome; ask one of its nodes: outlast "
-                "doctor --url URL"
+                'doctor --url URL. If that cluster is gone for good, see "Forgotten branches" in `outlast help '
+                "TROUBLESHOOTING`"
             )
         ),
         since=None if branch.age_s is None else since_now(branch.age_s),
@@ -168,9 +169,10 @@ def _todo(branch: PreparedBranch, status: TransactionStatus) -> str:
             if resolved is not None:
                 ending = branch.ending.get(resolved)
                 return (
-                    f"an operator has resolved the branch manually ({resolved}), but it is still prepared: "
+                    f"an operator has resolved the branch manually ({resolved}), but it is still prepared. "
+                    + ("" if resolved == wanted else f"The decision is to {wanted}, so check that this was intended. ")
+                    + "Before you acknowledge the transaction, "
                     + (f"run {ending}" if ending else "end it in its database")
-                    + "; acknowledge the transaction only after that"
                 )
             ending = branch.ending.get(wanted)
             if branch.reserved:

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from outlast.coordinator.protocol.causes import (
+    LOCKED,
     has_ended_transaction,
     is_compensation_failure,
     is_unhandled_exception,
@@ -51,7 +52,9 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
     resolve = f"outlast tx resolve {gid} --branch {branch}"
     is_unsendable = (each["trouble"] or "").startswith("no_result:")
     # A participant that keeps running may finish the work itself, and one that did not answer may have done so already.
-    stop_and_check = f"stop {participant}, and check its data to see"
+    is_down = bool(each.get("down_since"))
+    stop = f"make sure that {participant} is not running" if is_down else f"stop {participant}"
+    stop_and_check = f"{stop}, and check its data to see"
     is_refused = is_compensation_failure(each["trouble"])
     if each["for"] in ("undo", "operator") or (is_refused and "closing" in txn):
         what = "compensate"
@@ -65,8 +68,8 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
     elif txn["decision"] is None:
         what = "report whether it has run"
         by_hand = (
-            f"{stop_and_check} whether the step is done. Your answer decides the saga: "
-            f"{resolve} --commit|--abort --note '...'"
+            f"{stop_and_check} whether the step is done. Your answer decides the saga. Replace OUTCOME with --commit "
+            f"if the step is done, or with --abort if it is not: {resolve} OUTCOME --note '...'"
         )
     elif branch == DELIVERED:
         what = "run"
@@ -82,7 +85,7 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
             f"{stop_and_check} whether the step is done. If it is not, perform it manually. In either case, then run: "
             f"{resolve} --commit --note '...'"
         )
-    if by_hand.startswith(stop_and_check):
+    if by_hand.startswith(stop_and_check) and not is_down:
         by_hand += f"; afterwards, start {participant} again"
     if [row["branch"] for row in txn["branches"]] == [branch, DELIVERED]:
         if covers := txn.get("covers"):
@@ -101,8 +104,10 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
         f"fix the cause in {participant}. Outlast retries within a minute, and shows the last error until then. If you "
         "cannot fix the cause,"
     )
-    if each.get("down_since"):
+    if is_down:
         first = f"start {participant}, or make it reachable. The step is then retried immediately. If you cannot,"
+    elif said.partition(":")[0] == LOCKED:
+        first = "end the transaction that holds the lock. Outlast retries within a minute. If you cannot,"
     elif has_ended_transaction(said):
         first = (
             f"fix the function in {participant}. Check the data, because part of its work may be committed, possibly "
@@ -110,7 +115,7 @@ def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, si
             "stays stuck, resolve it, and make only the changes that are missing:"
         )
     what = f"participant {participant} keeps failing to {what} the step {branch}"
-    if each.get("down_since"):
+    if is_down:
         what = f"the step {branch} is waiting for participant {participant}, which is down"
     if is_unsendable:
         what = f"the step {branch} cannot be sent to {participant}"

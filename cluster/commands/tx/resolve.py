@@ -9,6 +9,7 @@ from outlast.coordinator.reading.json_text import json_plain, json_value
 from outlast.coordinator.reading.references import Misread, filled
 
 from ...http_client import MAX_ANSWER_BYTES, Caller, Unreachable
+from ...outages import is_unanswered
 from ...response_checks import NotANode, participant, transaction
 from ..nodes import add_participant_access, participant_access, participant_tokens, with_nodes
 from ..options import show_examples
@@ -51,7 +52,7 @@ async def resolve(arguments: argparse.Namespace, caller: Caller) -> int:
     token_file, ca = participant_access(arguments) if arguments.tell else (None, None)
     common, own = participant_tokens(arguments, token_file)
     before = await _look_up(caller, arguments.gid)
-    if before is not None and _declines_to_skip_step(arguments, before):
+    if before is not None and (_declines_to_skip_step(arguments, before) or _declines_to_race(arguments, before)):
         return complain("nothing was recorded", FAILED)
     path = path_to(arguments.gid, "/resolve")
     body = {"branch": arguments.branch, "outcome": arguments.outcome, "note": arguments.note}
@@ -100,8 +101,37 @@ def _declines_to_skip_step(arguments: argparse.Namespace, txn: dict[str, Any]) -
     return objection(effect, "Record the step as done anyway?") is not None
 
 
+def _declines_to_race(arguments: argparse.Namespace, txn: dict[str, Any]) -> bool:
+    """Ask before resolving a saga step that its participant may be working on, and may finish afterwards.
+
+    Without a terminal, this only warns, as scripts for version 0.2.0 expect.
+    """
+    waits = (each for each in txn.get("waiting_for", ()) if each["branch"] == arguments.branch)
+    running = next(filter(_may_be_running, waits), None)
+    if running is None or arguments.tell or not is_saga(txn):
+        return False
+    risk = (
+        f"warning: {running['participant']} may still be working on {arguments.branch}. That work can take effect "
+        "after you resolve the step, and Outlast will not notice. Stop the participant, and check its data."
+    )
+    if sys.stdin.isatty():
+        return objection(risk, "Resolve the step anyway?") is not None
+    complain(risk, OK)
+    return False
+
+
+def _may_be_running(wait: dict[str, Any]) -> bool:
+    is_first_attempt = wait["for"] in ("step", "undo") and wait["trouble"] is None
+    return (is_first_attempt or is_unanswered(wait)) and not wait.get("down_since")
+
+
 def _if_not_done_yet(txn: dict[str, Any], branch: str, outcome: str) -> str:
     """What remains to be done after a resolution. Most operators have done the work, and must not repeat it."""
+    if not is_saga(txn) and txn["decision"] not in (None, outcome):
+        return (
+            f"The decision is to {txn['decision']}, but you recorded the opposite. If that was a mistake and the "
+            "branch is still prepared, end it in its database according to the decision"
+        )
     if not is_saga(txn):
         return "If you have not ended the branch in its database yet, do so now, or run this again with --tell"
     first = txn["branches"][0]
@@ -109,6 +139,8 @@ def _if_not_done_yet(txn: dict[str, Any], branch: str, outcome: str) -> str:
         return f"Outlast will not deliver this event to {first['participant']} again, so handle it manually if needed"
     if outcome == "commit" and txn["decision"] == "abort":
         return "The saga has aborted, but Outlast will not compensate this step, so the step's effects remain"
+    if outcome == "abort" and txn["decision"] == "commit":
+        return "Outlast will skip this step. The saga has committed, so do not compensate anything"
     if outcome == "commit":
         return "Outlast will not run the step, so if it is not done yet, perform it manually"
     return (

@@ -1,5 +1,6 @@
 """Tests the findings that the doctor derives from facts, and that it never reports uninspected parts as healthy."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -111,7 +112,7 @@ def branch(age_s=100.0, waiters=()):
             TransactionStatus(kind=GidStatus.DECIDED, decision="commit", resolved={"orders": "abort"}),
             Severity.WARNING,
             "decided to commit",
-            "resolved the branch manually (abort), but it is still prepared: run ROLLBACK PREPARED 'g'",
+            "check that this was intended. Before you acknowledge the transaction, run ROLLBACK PREPARED 'g'",
         ),
     ],
 )
@@ -393,11 +394,26 @@ def test_a_branch_that_cannot_commit_but_is_still_prepared_gets_its_own_advice()
         ("connection_lost", None, True),
         ("locked_account", None, False),
         ("operation_failed", None, False),
-        ("too_slow", None, False),
+        ("too_slow", None, True),
     ],
 )
 def test_an_outage_is_told_apart_from_a_failing_step(trouble, down_since, expected):
     assert is_outage({"trouble": trouble, "down_since": down_since}) is expected
+
+
+def test_a_node_that_lost_its_disk_after_a_restore_does_not_make_the_restore_unfinished():
+    empty = {**says("n2"), "role": "joining", "leader": None, "reconciling": True}
+    assert "reconciling" not in codes(judged(facts_of(says("n1"), empty)))
+    assert "reconciling" in codes(judged(facts_of({**says("n1"), "reconciling": True})))
+
+
+def test_every_documented_retryable_reason_counts_as_an_outage():
+    page = (Path(__file__).parents[4] / "docs/ERRORS.md").read_text()
+    cells = re.findall(r"^\| (`.*?`) \| yes \|", page, re.MULTILINE)
+    reasons = {reason for cell in cells for reason in re.findall(r"`(\w+)`", cell)}
+    assert "busy" in reasons
+    failures = {reason for reason in reasons if not is_outage({"trouble": reason, "down_since": None})}
+    assert failures == {"needs_event_loop"}, "only this one is a bug in the handler"
 
 
 def test_a_connection_error_that_the_operation_raises_is_a_failing_step():
@@ -522,7 +538,7 @@ def waits_for(what, **more):
         (
             saga(None, waits_for("step", trouble="closed", stuck=True), closing="cancelled"),
             Severity.CRITICAL,
-            "--commit|--abort --note",
+            "OUTCOME --note",
         ),
     ],
 )

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from outlast.cluster.cli import main
+from outlast.cluster.http_client import ApiResponse
 from outlast.cluster.response_checks import awaited
 from outlast.coordinator.errors import Unprocessable
 from outlast.coordinator.http.parsing.requests import completion, resolution
@@ -426,6 +427,36 @@ async def test_tell_asks_at_a_terminal_before_it_skips_a_saga_step(
         got, _, err = await tx("resolve", gid, "--branch", "mail", "--commit", "--tell")
     assert (got, "Record the step as done anyway?" in err) == (status, True)
     assert ("resolved" in (await node.show(gid))["branches"][0]) == is_resolved
+
+
+@pytest.mark.parametrize(("typed", "is_resolved"), [(b"\n", False), (b"y\n", True), (None, True)])
+async def test_resolving_a_pivot_that_is_still_running_needs_confirmation(
+    node, tx, scripted, monkeypatch, typed, is_resolved
+):
+    scripted.rule = hang
+    await node.register("ship", scripted.url)
+    saga = {"protocol": "saga", "wait": "none", "branches": [{"participant": "ship", "kind": "pivot"}]}
+    gid = (await node.call("POST", "/v1/transactions", saga)).json["gid"]
+    await eventually(lambda: scripted.heard)
+    await node.call("POST", f"/v1/transactions/{gid}/abort", {"wait": "none"})
+    controller, device = os.openpty()
+    with os.fdopen(controller, "wb", buffering=0) as keyboard, os.fdopen(device) as terminal:
+        if typed is not None:
+            keyboard.write(typed)
+            monkeypatch.setattr("sys.stdin", terminal)
+        _, _, err = await tx("resolve", gid, "--branch", "ship", "--abort")
+    assert "ship may still be working on ship" in err
+    assert ("resolved" in (await node.show(gid))["branches"][0]) == is_resolved
+
+
+async def test_skipping_a_step_of_a_committed_saga_does_not_advise_a_compensation(tx, failing_saga):
+    _, out, _ = await tx("resolve", failing_saga, "--branch", "mail", "--abort")
+    assert "The saga has committed, so do not compensate anything" in out
+
+
+def test_a_participant_that_asks_for_a_retry_is_quoted():
+    body = {"code": "pending", "reason": "operation_failed", "exception": "RuntimeError"}
+    assert ApiResponse(503, body).trouble == "status 503 (operation_failed: RuntimeError)"
 
 
 @pytest.fixture
