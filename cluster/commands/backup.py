@@ -58,7 +58,7 @@ def backup(arguments: argparse.Namespace) -> int:
     if str(arguments.file) == "-":
         return complain("a backup cannot be written to standard output; give a file name", USAGE)
     if arguments.file.exists():
-        raise ProcessTrouble(f"{arguments.file} already exists, so no backup was made; choose another name")
+        raise ProcessTrouble(f"{arguments.file} is there already, so no backup was made; choose another name")
     return with_nodes(arguments, _backup)
 
 

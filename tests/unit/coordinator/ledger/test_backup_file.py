@@ -170,7 +170,7 @@ async def test_the_backup_command_keeps_only_complete_files(node, null, tmp_path
     assert (shown["transactions"], shown["undecided"], shown["bytes"]) == (1, 0, file.stat().st_size)
     assert file.stat().st_mode & 0o077 == 0
     assert await asyncio.to_thread(main, ["backup", str(file), "--url", node.url]) == 1
-    assert "already exists" in capsys.readouterr().err
+    assert "there already" in capsys.readouterr().err
     assert main(["backup", "-", "--url", node.url]) == 2
     assert "standard output" in capsys.readouterr().err
     assert main(["backup", "--verify", str(file)]) == 0
