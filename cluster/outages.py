@@ -30,7 +30,7 @@ _TEMPORARY: Final = frozenset(
         "unsettled",
     }
 )
-"""The reasons with which Outlast's participants report contention or a problem of their database (docs/ERRORS.md)."""
+"""The reasons with which Outlast's participants report contention, or a problem with a database or service."""
 
 
 def is_outage(wait: Mapping[str, Any]) -> bool:
@@ -39,14 +39,7 @@ def is_outage(wait: Mapping[str, Any]) -> bool:
     A step whose participant has just come back counts too, until its first attempt there has ended.
     """
     trouble = wait["trouble"] or ""
-    # An operation's own `OSError` is reported as a timeout or a lost connection too, but along with its exception.
-    is_temporary = trouble.partition(":")[0] in _TEMPORARY and not wait.get("exception")
-    return bool(wait.get("down_since")) or is_temporary or cause_of(trouble) is not None or is_unanswered(wait)
-
-
-def is_unanswered(wait: Mapping[str, Any]) -> bool:
-    """Whether the last attempt is still running, or has timed out.
-
-    Steps may be slow, so the leader does not count their participant as down in that case.
-    """
-    return str(wait["trouble"]).startswith((NO_ANSWER, STILL_WORKING))
+    # Steps may be slow, so the leader does not count a participant as down when their requests time out.
+    is_silent = trouble.startswith((NO_ANSWER, STILL_WORKING))
+    is_temporary = trouble.partition(":")[0] in _TEMPORARY or cause_of(trouble) is not None
+    return bool(wait.get("down_since")) or is_silent or is_temporary

@@ -129,11 +129,13 @@ def _keep_during_outage(events: dict[str, dict[str, Any]]) -> dict[str, dict[str
 
 def _why_kept(kept: Mapping[str, dict[str, Any]]) -> str:
     count = sum(len(event_keys_of(txn)) for txn in kept.values())
+    errors = (wait["trouble"] or "no answer" for txn in kept.values() for wait in txn["waiting_for"])
+    reasons = dict.fromkeys(error.partition(": ")[0] for error in errors)
     return (
         f"keeping {count} {'event' if count == 1 else 'events'} that the handler may be able to process "
-        f"({some(map(_described, kept.values()), separator='; ')}). The subscriber or its database is down or "
-        "overloaded, or the handler is waiting for a lock. Fix that, and run this command again. To give up such "
-        "events anyway, select them by gid or --key, or pass --force"
+        f"({some(map(_described, kept.values()), separator='; ')}). The last attempts failed for reasons that may be "
+        f"temporary: {some(reasons, separator='; ')}. Fix the cause, wait a minute for the retries, and run this "
+        "command again. To give up such events anyway, select them by gid or --key, or pass --force"
     )
 
 

@@ -9,7 +9,7 @@ from outlast.coordinator.reading.json_text import json_plain, json_value
 from outlast.coordinator.reading.references import Misread, filled
 
 from ...http_client import MAX_ANSWER_BYTES, Caller, Unreachable
-from ...outages import is_unanswered
+from ...outages import is_outage
 from ...response_checks import NotANode, participant, transaction
 from ..nodes import add_participant_access, participant_access, participant_tokens, with_nodes
 from ..options import show_examples
@@ -108,7 +108,8 @@ def _declines_to_race(arguments: argparse.Namespace, txn: dict[str, Any]) -> boo
     """
     waits = (each for each in txn.get("waiting_for", ()) if each["branch"] == arguments.branch)
     running = next(filter(_may_be_running, waits), None)
-    if running is None or arguments.tell or not is_saga(txn):
+    is_resolvable = txn["decision"] is not None or "closing" in txn
+    if running is None or arguments.tell or not (is_saga(txn) and is_resolvable):
         return False
     risk = (
         f"warning: {running['participant']} may still be working on {arguments.branch}. That work can take effect "
@@ -122,7 +123,7 @@ def _declines_to_race(arguments: argparse.Namespace, txn: dict[str, Any]) -> boo
 
 def _may_be_running(wait: dict[str, Any]) -> bool:
     is_first_attempt = wait["for"] in ("step", "undo") and wait["trouble"] is None
-    return (is_first_attempt or is_unanswered(wait)) and not wait.get("down_since")
+    return (is_first_attempt or is_outage(wait)) and not wait.get("down_since")
 
 
 def _if_not_done_yet(txn: dict[str, Any], branch: str, outcome: str) -> str:

@@ -416,8 +416,8 @@ def test_every_documented_retryable_reason_counts_as_an_outage():
     assert failures == {"needs_event_loop"}, "only this one is a bug in the handler"
 
 
-def test_a_connection_error_that_the_operation_raises_is_a_failing_step():
-    assert not is_outage({"trouble": "connection_lost", "down_since": None, "exception": "FileNotFoundError: a.pdf"})
+def test_a_timeout_that_the_handler_raises_itself_may_be_an_outage_too():
+    assert is_outage({"trouble": "too_slow", "down_since": None, "exception": "TimeoutError"})
 
 
 def test_the_advice_for_a_lost_record_puts_a_backup_before_a_manual_repair():

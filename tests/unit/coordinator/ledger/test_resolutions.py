@@ -449,6 +449,20 @@ async def test_resolving_a_pivot_that_is_still_running_needs_confirmation(
     assert ("resolved" in (await node.show(gid))["branches"][0]) == is_resolved
 
 
+async def test_resolving_a_step_that_waits_for_a_lock_warns_that_it_may_still_run(node, tx, scripted):
+    scripted.rule = saying({"code": "pending", "reason": "locked: account"}, 503)
+    await node.register("mail", scripted.url)
+    saga = {"protocol": "saga", "wait": "none", "branches": [{"participant": "mail", "kind": "retry"}]}
+    gid = (await node.call("POST", "/v1/transactions", saga)).json["gid"]
+
+    async def is_locked():
+        return [each["trouble"] for each in (await node.show(gid))["waiting_for"]] == ["locked: account"]
+
+    await eventually(is_locked)
+    _, _, err = await tx("resolve", gid, "--branch", "mail", "--commit")
+    assert "mail may still be working on mail" in err
+
+
 async def test_skipping_a_step_of_a_committed_saga_does_not_advise_a_compensation(tx, failing_saga):
     _, out, _ = await tx("resolve", failing_saga, "--branch", "mail", "--abort")
     assert "The saga has committed, so do not compensate anything" in out
