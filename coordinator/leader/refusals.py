@@ -56,6 +56,14 @@ def is_resolved(txn: Transaction, name: str, outcome: Decision, tally: Tally) ->
             f"first (outlast tx abort {txn.gid}){nothing}",
             code="not_decided",
         )
+    if (queued := _queued_work(txn, branch)) is not None:
+        ahead = ", ".join(sorted(owed_branches(txn))) or "a delay"
+        raise Conflict(
+            f"branch {name} of {txn.gid} cannot be resolved yet, because the saga is waiting for {ahead}{nothing}. "
+            f"Outlast will still run {queued}. If you have done that work manually, stop {branch.participant} now, "
+            f"and keep it stopped until you have resolved {name}",
+            code="nothing_owed",
+        )
     why = _not_owed(txn, branch, tally)
     if why is not None:
         caution = ""
@@ -174,6 +182,17 @@ def _refuse_to_complete(txn: Transaction, branch: Branch) -> None:
     else:
         return
     raise Conflict(f"branch {branch.name} of {txn.gid} cannot be completed: {why}; nothing was done", code="not_open")
+
+
+def _queued_work(txn: Transaction, branch: Branch) -> str | None:
+    """What a decided saga will run for this step once other steps are out of the way, if anything."""
+    if txn.ended_at is not None or branch.name in owed_branches(txn):
+        return None
+    if txn.decision is Decision.ABORT and branch.kind is StepKind.STEP and branch.vote is VoteKind.DONE:
+        return f"the compensation of {branch.name}"
+    if txn.decision is Decision.COMMIT and branch.kind is StepKind.RETRY and branch.vote is None:
+        return f"the step {branch.name}"
+    return None
 
 
 def _not_owed(txn: Transaction, branch: Branch, tally: Tally) -> str | None:

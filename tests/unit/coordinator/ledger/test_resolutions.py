@@ -468,6 +468,31 @@ async def test_skipping_a_step_of_a_committed_saga_does_not_advise_a_compensatio
     assert "The saga has committed, so do not compensate anything" in out
 
 
+@pytest.mark.parametrize(
+    ("kind", "stuck", "queued", "work"),
+    [("retry", "first", "second", "the step second"), ("step", "second", "first", "the compensation of first")],
+)
+async def test_resolving_a_step_too_early_warns_that_it_will_still_run(node, tx, scripted, kind, stuck, queued, work):
+    scripted.rule = lambda heard: honest(heard) if heard.body["branch"] == "first" and kind == "step" else http(500)
+    await node.register("bank", scripted.url)
+    steps = [{"participant": "bank", "branch": name, "kind": kind} for name in ("first", "second")]
+    saga = {"protocol": "saga", "wait": "none", "branches": steps}
+    gid = (await node.call("POST", "/v1/transactions", saga)).json["gid"]
+    await eventually(lambda: any(heard.body["branch"] == stuck for heard in scripted.heard))
+    if kind == "step":
+        await node.call("POST", f"/v1/transactions/{gid}/abort", {"wait": "none"})
+
+    async def waits_for_the_stuck_step():
+        txn = await node.show(gid)
+        return txn["decision"] and [each["branch"] for each in txn["waiting_for"]] == [stuck]
+
+    await eventually(waits_for_the_stuck_step)
+    status, _, err = await tx("resolve", gid, "--branch", queued, "--abort")
+    assert status == 1
+    assert f"the saga is waiting for {stuck}" in err
+    assert f"Outlast will still run {work}." in err
+
+
 def test_a_participant_that_asks_for_a_retry_is_quoted():
     body = {"code": "pending", "reason": "operation_failed", "exception": "RuntimeError"}
     assert ApiResponse(503, body).trouble == "status 503 (operation_failed: RuntimeError)"
