@@ -3,7 +3,7 @@
 import argparse
 import asyncio
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -31,6 +31,8 @@ from .options import an_amount, show_examples
 from .terminal import complain, one_line, print_json
 
 _SHOWN: Final = 20
+_REPEATED: Final = 3
+"""How many alike findings are still printed one by one."""
 _RESULTS: Final = {
     Status.WELL: "healthy",
     Status.WARNING: "warning",
@@ -177,12 +179,26 @@ def _dsn(name: str) -> str:
 # ------------------------------------------------------------------------------------------------ output
 
 
+def _grouped(findings: Iterable[Finding]) -> Iterator[list[Finding]]:
+    """Group stuck steps that have the same cause and remedy, so that many of them do not bury the other findings."""
+    groups: dict[object, list[Finding]] = {}
+    for position, each in enumerate(findings):
+        is_step = each.code == "step_stuck"
+        key = (each.severity, each.what, each.todo.replace(each.about[0], "GID")) if is_step else position
+        groups.setdefault(key, []).append(each)
+    for group in groups.values():
+        yield from [group] if len(group) > _REPEATED else ([each] for each in group)
+
+
 def _show(report: Report) -> None:
-    for finding in report.sorted():
+    for finding, *alike in _grouped(report.sorted()):
         since = f", since {date(finding.since)}" if finding.since is not None else ""
         print(f"{finding.severity.upper()}  {finding.where}{since}  [{finding.code}]")
         print(f"  {one_line(finding.what)}")
         print(f"  action: {one_line(finding.todo)}")
+        if alike:
+            gids = ", ".join(each.about[0] for each in alike)
+            print(f"  the same applies to {len(alike)} more transactions: {gids}")
     for unseen in report.unseen:
         print(f"NOT SEEN  {unseen.where}: {one_line(unseen.why)}")
     if report.in_flight:

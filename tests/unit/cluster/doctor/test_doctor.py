@@ -891,6 +891,22 @@ def test_participant_access_comes_from_the_local_cluster_or_from_options(tmp_pat
     assert participant_access(asked) == (tmp_path / "participant-token", tmp_path / "ca.pem"), "as `certs` makes them"
 
 
+@pytest.mark.parametrize(("count", "printed"), [(3, 4), (4, 2), (100, 2)])
+def test_many_steps_that_are_stuck_with_the_same_error_are_printed_once(capsys, count, printed):
+    report = Report(seen=["node n1"])
+    errors = {f"shop-1-{number}": "closed" for number in range(count)} | {"shop-2-0": "no_such_user"}
+    for gid, error in errors.items():
+        wait = {"for": "step", "branch": "send", "participant": "mail", "trouble": error, "stuck": True}
+        saga = {"gid": gid, "decision": "commit", "decided_at": None, "branches": [wait], "waiting_for": [wait]}
+        report.findings += sagas.judge(saga, 0, limit_s=60)
+    _show(report)
+    out = capsys.readouterr().out
+    assert out.count("[step_stuck]") == printed
+    assert "no_such_user" in out
+    assert set(re.findall(r"shop-\d+-\d+", out)) == errors.keys()
+    assert len(report.to_json()["findings"]) == len(errors)
+
+
 def test_advice_about_restarts_is_printed_only_if_something_is_wrong(capsys):
     report = Report(seen=["node n1"], restart=Restart(helps=False, why="a new leader would wait, too"))
     _show(report)
