@@ -13,6 +13,7 @@ lost_majority  the file operations of `outlast recover`
 project        the files that `outlast init` writes
 nodes          the options that select the nodes to call, and the connection to those nodes
 times          times and durations in arguments
+confirmation   asks the operator before an action that cannot be taken back
 options        other options that several commands share
 terminal       output helpers and exit statuses
 """

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO, Final
 
 from outlast.coordinator.ledger.backup_file import CopyBroken, CopyHeader, CopyReader
 from outlast.coordinator.ledger.ledger import Ledger
-from outlast.coordinator.ledger.lost_range import EPOCH_USABLE_MAX
+from outlast.coordinator.ledger.lost_range import EPOCH_MARGIN, EPOCH_USABLE_MAX
 from outlast.coordinator.ledger.record_codec import Newer
 from outlast.coordinator.reading.json_text import Malformed
 from outlast.participants.cli.argument_types import a_path
@@ -23,6 +23,7 @@ from ..http_client import ApiResponse, Caller, NotConnected, Unreachable, Unveri
 from ..local.process import ProcessTrouble
 from ..replication.log import NeedsNewer
 from ..response_checks import fits, reconciliation
+from .confirmation import objection
 from .nodes import add_nodes, with_nodes
 from .options import a_count, an_amount, show_examples
 from .terminal import FAILED, OK, UNKNOWN, USAGE, complain, print_json
@@ -33,6 +34,10 @@ _LEADER_S: Final = 30.0
 _PAUSE_S: Final = 0.2
 _STALL_S: Final = 60.0
 """How long a stalled connection is kept open. Nodes time out sooner."""
+_NOTHING_SAVED: Final = (
+    "warning: this backup has no transactions. That is normal for a new or idle cluster. Otherwise, the nodes may have "
+    "started without their data, so keep your earlier backups (`outlast help BACKUP`)"
+)
 
 
 def backup_arguments(command: argparse.ArgumentParser) -> None:
@@ -77,7 +82,10 @@ async def _backup(arguments: argparse.Namespace, caller: Caller) -> int:
                 last = error if isinstance(error, Unreachable) else Unreachable(f"{url}: {error}")
             continue
         if not isinstance(found, ApiResponse):
-            _show(arguments, file, *found)
+            header, size = found
+            _show(arguments, file, header, size)
+            if header.newest is None:
+                complain(_NOTHING_SAVED, OK)
             return OK
         last = found
         if last.status != 503:
@@ -297,7 +305,23 @@ def restore(arguments: argparse.Namespace) -> int:
     if arguments.file is None:
         return complain("name the backup to restore, or use --status", USAGE)
     header, size = read_backup(arguments.file)
+    if _declines_unusable_epoch(arguments.above_epoch):
+        return complain("nothing was restored", FAILED)
     return with_nodes(arguments, lambda asked, caller: _restore(asked, caller, header, size))
+
+
+def _declines_unusable_epoch(above: int) -> bool:
+    """Ask before a restore that would have to be repeated on emptied nodes.
+
+    Without a terminal, the restore goes ahead and warns afterwards, because custom participants accept such epochs.
+    """
+    if above + EPOCH_MARGIN < EPOCH_USABLE_MAX or not sys.stdin.isatty():
+        return False
+    risk = (
+        f"With --above-epoch {above}, the cluster would start above epoch {above + EPOCH_MARGIN}, but Outlast's own "
+        f"participants reject epochs above {EPOCH_USABLE_MAX}."
+    )
+    return objection(risk, "Restore anyway?") is not None
 
 
 async def _restore(arguments: argparse.Namespace, caller: Caller, header: CopyHeader, size: int) -> int:

@@ -8,10 +8,11 @@ from typing import Any, Final
 
 from ...http_client import Caller
 from ...response_checks import Refusal, transaction
+from ..confirmation import objection
 from ..nodes import with_nodes
 from ..options import show_examples
 from ..terminal import FAILED, OK, UNKNOWN, USAGE, complain
-from .bulk import EACH_WITHIN_S, FAILURES, apply_to_all, objection, some
+from .bulk import EACH_WITHIN_S, FAILURES, apply_to_all, some
 from .keys import attempts_with_key, mention_latest_attempt
 from .listing import add_filters, filters_of, pages, require_registered
 from .output import (

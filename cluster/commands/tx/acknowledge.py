@@ -9,10 +9,11 @@ from typing import Any, Final
 
 from ...http_client import Caller
 from ...response_checks import PARTICIPANTS, checked, transaction
+from ..confirmation import objection
 from ..nodes import with_nodes
 from ..options import show_examples
 from ..terminal import FAILED, OK, USAGE, complain
-from .bulk import EACH_WITHIN_S, FAILURES, apply_to_all, objection
+from .bulk import EACH_WITHIN_S, FAILURES, apply_to_all
 from .listing import pages
 from .output import PATIENCE_S, a_gid, path_to, print_as_asked
 

@@ -1,12 +1,8 @@
-"""Applies one action to many transactions: asks for confirmation, sends the requests, and prints the results."""
+"""Applies one action to many transactions: sends the requests and prints the results."""
 
 import asyncio
-import signal
-import sys
-import threading
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import islice
 from typing import Final
 
@@ -25,24 +21,6 @@ FAILURES: Final = {"refused": ("refused", FAILED), "unanswered": ("unanswered (r
 _AT_ONCE: Final = 8
 _NAMED: Final = 5
 """How many transactions are named in a line before an ellipsis."""
-
-
-def objection(found: str, question: str) -> str | None:
-    """Ask for confirmation. Returns None if it is given, and otherwise the end of the error message."""
-    if not sys.stdin.isatty():
-        return f", because there is no terminal to ask for confirmation: pass --yes. {found}"
-    with _interruptible():
-        print(f"{found}\n{question} [y/N] ", end="", file=sys.stderr, flush=True)
-        return None if sys.stdin.readline().strip().lower() in ("y", "yes") else ""
-
-
-@contextmanager
-def _interruptible() -> Iterator[None]:
-    """Let Ctrl-C interrupt blocking code. asyncio's handler would only cancel the task at its next `await`."""
-    with ExitStack() as cleanup:
-        if threading.current_thread() is threading.main_thread():
-            cleanup.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
-        yield
 
 
 def some(names: Iterable[str], *, separator: str = ", ") -> str:

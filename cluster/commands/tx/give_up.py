@@ -2,6 +2,7 @@
 
 import argparse
 import sys
+from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
@@ -11,11 +12,12 @@ from outlast.participants.cli.argument_types import a_text
 from ...http_client import Caller
 from ...outages import is_outage
 from ...response_checks import transaction
+from ..confirmation import objection
 from ..nodes import with_nodes
 from ..options import show_examples
 from ..terminal import FAILED, OK, USAGE, complain, print_json
 from ..times import a_date
-from .bulk import EACH_WITHIN_S, FAILURES, apply_to_all, objection, some
+from .bulk import EACH_WITHIN_S, FAILURES, apply_to_all, some
 from .listing import filters_of, pages, require_registered, require_subscribed
 from .output import a_gid, a_key, event_keys_of, path_to
 
@@ -74,6 +76,7 @@ def give_up(arguments: argparse.Namespace) -> int:
         count = sum(len(event_keys_of(txn)) for txn in events.values())
         are, them = ("event is", "it") if count == 1 else ("events are", "them")
         found = f"{count} {are} stuck: {some(map(_described, events.values()))}"
+        found += f". Last errors: {some(_errors(events), separator='; ')}"
         question = f"Give {them} up? Outlast will not deliver {them} again, and will discard the data."
         if (why := objection(found, question)) is not None:
             return complain(f"nothing was given up{why}", FAILED)
@@ -129,14 +132,22 @@ def _keep_during_outage(events: dict[str, dict[str, Any]]) -> dict[str, dict[str
 
 def _why_kept(kept: Mapping[str, dict[str, Any]]) -> str:
     count = sum(len(event_keys_of(txn)) for txn in kept.values())
-    errors = (wait["trouble"] or "no answer" for txn in kept.values() for wait in txn["waiting_for"])
-    reasons = dict.fromkeys(error.partition(": ")[0] for error in errors)
     return (
         f"keeping {count} {'event' if count == 1 else 'events'} that the handler may be able to process "
         f"({some(map(_described, kept.values()), separator='; ')}). The last attempts failed for reasons that may be "
-        f"temporary: {some(reasons, separator='; ')}. Fix the cause, wait a minute for the retries, and run this "
-        "command again. To give up such events anyway, select them by gid or --key, or pass --force"
+        f"temporary: {some(_errors(kept), separator='; ')}. Fix the cause, wait a minute for the retries, and run "
+        "this command again. To give up such events anyway, select them by gid or --key, or pass --force"
     )
+
+
+def _errors(events: Mapping[str, dict[str, Any]]) -> list[str]:
+    """The kinds of errors that block the events, with their counts. The most frequent comes first."""
+    counts: Counter[str] = Counter()
+    for txn in events.values():
+        for wait in txn["waiting_for"]:
+            kind = (wait["trouble"] or "no answer").partition(": ")[0]
+            counts[kind] += len(event_keys_of(txn))
+    return [f"{kind} ({count} {'event' if count == 1 else 'events'})" for kind, count in counts.most_common()]
 
 
 def _has_filters(arguments: argparse.Namespace) -> bool:

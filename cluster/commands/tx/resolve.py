@@ -11,10 +11,10 @@ from outlast.coordinator.reading.references import Misread, filled
 from ...http_client import MAX_ANSWER_BYTES, Caller, Unreachable
 from ...outages import is_outage
 from ...response_checks import NotANode, participant, transaction
+from ..confirmation import objection
 from ..nodes import add_participant_access, participant_access, participant_tokens, with_nodes
 from ..options import show_examples
 from ..terminal import FAILED, OK, UNKNOWN, complain, print_json
-from .bulk import objection
 from .output import PATIENCE_S, a_gid, event_keys_of, is_saga, path_to, print_as_asked
 
 

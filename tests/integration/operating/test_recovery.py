@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import random
 import shutil
 import sys
@@ -27,14 +28,14 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 NODES = ("n1", "n2", "n3")
 
 
-async def outlast(*words: object, status: int = 0, warning: str = "") -> Any:
+async def outlast(*words: object, status: int = 0, warning: str = "", stdin: Any = asyncio.subprocess.DEVNULL) -> Any:
     """Runs a command, which must print `warning` on stderr. Returns its JSON output, or else its error message."""
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-m",
         "outlast.cluster.cli",
         *map(str, words),
-        stdin=asyncio.subprocess.DEVNULL,
+        stdin=stdin,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
@@ -127,9 +128,13 @@ def next_generation(old: LocalCluster, folder: Path) -> LocalCluster:
 async def test_a_restore_to_an_unusable_epoch_warns_on_the_command_line(tmp_path: Path) -> None:
     file = tmp_path / "copy.outlast"
     async with LocalCluster(tmp_path / "old") as old:
-        await outlast("backup", file, "--data", old.data, "--json")
+        await outlast("backup", file, "--data", old.data, "--json", warning="this backup has no transactions")
     async with next_generation(old, tmp_path / "new") as new:
         options = ("--data", new.data, "--json", "--above-epoch", 5_000_000)
+        controller, device = os.openpty()
+        with os.fdopen(controller, "wb", buffering=0) as keyboard, os.fdopen(device) as terminal:
+            keyboard.write(b"\n")
+            assert "nothing was restored" in await outlast("restore", file, *options, status=1, stdin=terminal)
         await outlast("restore", file, *options, warning="the restored cluster starts above epoch 5100000")
 
 
