@@ -100,14 +100,14 @@ class CallersEdit:
             if wanted.has_token and path.exists() and not renew:
                 raise CertificateTrouble(f"{path} would be overwritten; nothing was created. Use --renew to replace it")
             text = self._text + wanted.entry(hashed)
-        elif not renew:
-            raise CertificateTrouble(
-                f"{self.file} already lists {wanted.name}; nothing was created. Use --renew to give it a new token"
-            )
         elif existing != asked:
             raise CertificateTrouble(
                 f"{self.file} lists {wanted.name} with another role or other participants; nothing was created. To "
                 "change them, edit that file"
+            )
+        elif not renew:
+            raise CertificateTrouble(
+                f"{self.file} already lists {wanted.name}; nothing was created. Use --renew to give it a new token"
             )
         elif hashed is None:
             return

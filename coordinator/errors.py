@@ -161,7 +161,17 @@ class NoLeader(Definite):
 
 
 class NotLeader(Definite):
-    """Another node is the leader, so the request must be forwarded. Clients never see this error."""
+    """Another node is the leader, so the request must be forwarded. Clients never see this exception."""
+
+    code, status, title = "not_leader", 503, "Not the leader"
+    retry_after_s = 0.2
+
+
+class CannotForward(Definite):
+    """A follower and the leader disagree on whether roles are enabled, so the caller must use another node.
+
+    It shares its code with `NotLeader`, because released clients know that such a request had no effect.
+    """
 
     code, status, title = "not_leader", 503, "Not the leader"
     retry_after_s = 0.2

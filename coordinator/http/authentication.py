@@ -22,7 +22,7 @@ from typing import Final
 
 from ..callers import CLUSTER_CALLER, Caller, Callers, Role, token_hash
 from ..credentials import Credentials
-from ..errors import Unauthorized, UnlistedCertificate, WrongToken
+from ..errors import CannotForward, Unauthorized, UnlistedCertificate, WrongToken
 from ..serving.request_heads import Head
 from .exchange import HOW_TO_OPEN_LINK
 from .forwarder import PASSED_ON
@@ -39,7 +39,7 @@ _LINK: Final = "(signed link)"
 
 
 def authenticate(head: Head, credentials: Credentials) -> Caller:
-    """The caller of a request. Raises `Unauthorized` or `WrongToken`.
+    """The caller of a request. Raises `Unauthorized`, `WrongToken` or `CannotForward`.
 
     A client certificate has been verified by the TLS handshake. Without a callers file it counts as the token.
     """
@@ -81,7 +81,7 @@ def _with_cluster_token(head: Head, credentials: Credentials) -> Caller:
     if callers is None:
         return Caller(CLUSTER_CALLER, Role.OPERATOR, credentials=_bearer(token))
     if FOR not in head.headers and PASSED_ON in head.headers and credentials.accepts_certificates:
-        raise WrongToken(
+        raise CannotForward(
             "the node that forwarded this request has no callers_file yet, so the leader cannot tell who sent it; "
             "nothing was done. Use another node"
         )

@@ -106,8 +106,8 @@ def test_the_codes_of_a_node():
     given = said(modules, lambda _, call: keyword(call, "code"))
     own = {kind.code for kind in vars(errors).values() if isinstance(kind, type) and hasattr(kind, "code")}
     by_status = {"not_found", "method_not_allowed"}  # where the HTTP server says no
-    # A request is passed on instead of showing the first; the second is always replaced by a more exact one.
-    codes = (given | own | by_status) - {"not_leader", "too_many"}
+    # `too_many` is always replaced by a more exact code.
+    codes = (given | own | by_status) - {"too_many"}
     assert documented("Node error codes") == codes
     described = json.loads((DOCS / "openapi.json").read_text())["components"]["schemas"]["Problem"]
     assert set(described["properties"]["code"]["enum"]) == codes
