@@ -49,6 +49,9 @@ ROOM: Final = "room for a transaction"
 _LEAST_TRY_S: Final = 0.1
 """The minimum duration of an attempt. A shorter attempt would only replace a known error with a timeout."""
 
+_RUSHED_S: Final = 2 * _LEAST_TRY_S
+"""If an attempt that has less time than this times out, that says nothing about the node."""
+
 _OF_ONE_REQUEST_CODES: Final = ("not_known_yet", "not_before_upgrade", "not_restored")
 """The 503 codes that concern a single request, while the node can still serve others."""
 
@@ -122,6 +125,7 @@ class Calls:
             # the next leader may already know its transaction.
             promised = cut_off or (failed is not None and failed.busy)
             refused = None if harmless else self._refused(frozenset() if promised else needs, node)
+            is_rushed = until_s - self.now() < _RUSHED_S
             if refused is not None:
                 failed = refused
             elif failed is not None and budget is not None and not await self._token(budget, until_s):
@@ -162,7 +166,8 @@ class Calls:
                 if not harmless:
                     self._note_refusal(failed, needs, node)
                 budget = self.budget if self._adds_load(failed, failures) else None
-            if shown is None or failed.answer is not None or node in self._nodes.given:
+            says_less = is_rushed and not failed.gone and shown is not None and shown.answer is None
+            if shown is None or failed.answer is not None or (node in self._nodes.given and not says_less):
                 shown = failed  # an unreachable discovered node must not hide a configured node's error
             failures += node in self._nodes.usual  # spare nodes do not lengthen the backoff
             if failed.busy:

@@ -39,10 +39,11 @@ class ClientCertificate:
 
     def __init__(self, file: str | os.PathLike[str]) -> None:
         """An expired certificate is only logged, because it does no harm at nodes that do not ask for one."""
-        from ..reading.pem import first_expiry  # imported late because it loads slowly
+        from ..reading.pem import first_expiry, is_only_for_servers  # imported late because it loads slowly
 
         self._path = Path(file)
         self._expires = first_expiry(self._path)
+        self._is_only_for_servers = is_only_for_servers(self._path)
         if self._expires is not None and self._expires - datetime.now(UTC) < _EXPIRES_SOON:
             _log.warning("%s; replace it with a new certificate", self._validity(self._expires))
 
@@ -58,4 +59,6 @@ class ClientCertificate:
             )
         if was_accepted:
             return ""
+        if self._is_only_for_servers:
+            return f"; nodes reject the client certificate {self._path}, because its extendedKeyUsage lacks clientAuth"
         return f"; if the node has rejected the client certificate {self._path}, its log says why"

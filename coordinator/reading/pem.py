@@ -8,6 +8,7 @@ from typing import Final
 lazy from cryptography import x509
 lazy from cryptography.exceptions import UnsupportedAlgorithm
 lazy from cryptography.hazmat.primitives.serialization import load_pem_private_key
+lazy from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from .files import UTF_16
 
@@ -22,6 +23,16 @@ def first_expiry(path: Path) -> datetime | None:
         return min(each.not_valid_after_utc for each in x509.load_pem_x509_certificates(path.read_bytes()))
     except ValueError, x509.InvalidVersion:
         return None
+
+
+def is_only_for_servers(path: Path) -> bool:
+    """Whether the first certificate in a file has an extended key usage that excludes client authentication."""
+    try:
+        first = x509.load_pem_x509_certificates(path.read_bytes())[0]
+        usages = first.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    except ValueError, x509.InvalidVersion, x509.ExtensionNotFound, x509.DuplicateExtension:
+        return False
+    return ExtendedKeyUsageOID.CLIENT_AUTH not in usages
 
 
 def why_refused(certificate: Path, key: Path | None = None) -> str | None:

@@ -23,6 +23,7 @@ from outlast.cluster.http_client import Caller
 from outlast.cluster.local.cluster import LocalCluster, register
 from outlast.coordinator.__main__ import _reload
 from outlast.coordinator.callers import Role, token_hash
+from outlast.coordinator.client import Branch, Client, ClientError
 from outlast.coordinator.config import ConfigError, NodeConfig, ParticipantFiles
 from outlast.coordinator.http import permissions
 from outlast.coordinator.serving.fast_path import Connection
@@ -365,7 +366,22 @@ async def test_a_leader_without_callers_is_not_lent_the_followers_rights(unstart
 async def test_a_follower_without_callers_cannot_lend_its_rights(unstarted: Site) -> None:
     await unstarted.start(without_callers="n2")
     reply = await (await unstarted.who("ann", "n2", proof="certificate")).call("GET", "/v1/backup")
-    assert (reply.status, "has no callers_file yet" in reply.json["detail"]) == (401, True)
+    assert (reply.status, "has no callers_file yet" in reply.json["detail"]) == (503, True)
+
+
+async def test_a_client_moves_on_from_a_follower_without_callers(unstarted: Site) -> None:
+    await unstarted.start(without_callers="n2")
+    urls = [unstarted.nodes[node].url for node in ("n2", "n1")]
+    async with Client(urls, token=TOKEN, ca=unstarted.pki.ca) as client:
+        assert (await client.submit([Branch("stock", {})])).committed
+        assert client.retries.repeated == 1
+
+
+async def test_a_client_explains_a_certificate_that_is_only_for_servers(site: Site) -> None:
+    pair = site.pki.participant("web")
+    async with Client([site.nodes["n1"].url], ca=site.pki.ca, certificate=pair.certificate, key=pair.key) as client:
+        with pytest.raises(ClientError, match="extendedKeyUsage lacks clientAuth"):
+            await client.submit([Branch("stock", {})], timeout_s=1, patience_s=3)
 
 
 # ------------------------------------------------------------------------------------------------ reloading

@@ -405,6 +405,21 @@ async def test_a_possibly_applied_request_raises_outcome_unknown(raw: bytes | No
             await client.get(GID)
 
 
+def test_a_final_timeout_does_not_hide_why_earlier_connections_were_closed() -> None:
+    async def send(*request: Any) -> NodeResponse:
+        if request[-1] > 0.15:  # the time limit
+            raise Failed("the certificate was rejected", done=True, gone=True)
+        raise Failed("no connection in time", done=False)
+
+    async def main() -> None:
+        async with Client(["http://127.0.0.1:1"], patience_s=2) as client:
+            client._sender.send = send  # type: ignore[method-assign]
+            with pytest.raises(OutcomeUnknown, match="the certificate was rejected"):
+                await client.submit([Branch("stock")], timeout_s=0.01)
+
+    virtual_nodes.virtually(main())
+
+
 def test_a_final_timeout_does_not_hide_an_earlier_error() -> None:
     """A node that has no leader waits for one before it says so, and the last try may have less time than that."""
     responses = [virtual_nodes.problem(503, "no_leader")]
