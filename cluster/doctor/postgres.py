@@ -157,9 +157,9 @@ async def look(where: str, dsn: str) -> PostgresFacts:
         import asyncpg
 
         from outlast.participants.postgres.checks import require_postgres
-        from outlast.participants.postgres.dial import Dialer
+        from outlast.participants.postgres.dial import POOLER, Dialer
         from outlast.participants.postgres.dsn import address_of
-        from outlast.participants.postgres.errors import said
+        from outlast.participants.postgres.errors import is_shared_session, said
         from outlast.participants.postgres.pool import LOST
     except ModuleNotFoundError:
         facts.trouble = DRIVER_MISSING
@@ -179,7 +179,7 @@ async def look(where: str, dsn: str) -> PostgresFacts:
     except Misconfigured as error:
         facts.trouble = str(error)
     except (asyncpg.PostgresError, *LOST) as error:
-        facts.trouble = said(error)
+        facts.trouble = POOLER if is_shared_session(error) else said(error)
     finally:
         connection.terminate()
     if dialer.has_several_hosts:
@@ -212,9 +212,21 @@ async def _read(connection: Any, facts: PostgresFacts) -> None:
         if names and await connection.fetchval(_WAITS_FOR_STANDBYS_SQL):
             facts.required_standbys = int(quorum[1]) if (quorum := _QUORUM.match(names)) else 1
             facts.connected_standbys = await connection.fetchval(_CONNECTED_SQL)
-        for (table,) in await connection.fetch(_STEPS_SQL):
-            old = f"SELECT cluster, count(*) FROM {table} WHERE changed_at < now() - interval '1 hour' GROUP BY cluster"  # noqa: S608  # quoted
-            facts.steps_kept.update(dict(await connection.fetch(old)))
+    for (table,) in await connection.fetch(_STEPS_SQL):
+        facts.steps_kept.update(await _old_steps(connection, table))
+
+
+async def _old_steps(connection: Any, table: str) -> dict[str, int]:
+    """Count a table's old step records by cluster. A locked table is skipped, so that the lock can be reported."""
+    from asyncpg import LockNotAvailableError
+
+    old = f"SELECT cluster, count(*) FROM {table} WHERE changed_at < now() - interval '1 hour' GROUP BY cluster"  # noqa: S608  # quoted
+    try:
+        async with connection.transaction(readonly=True):
+            await connection.execute("SET LOCAL lock_timeout = '200ms'")
+            return dict(await connection.fetch(old))
+    except LockNotAvailableError:
+        return {}
 
 
 def gids(facts: PostgresFacts) -> Iterable[str]:

@@ -159,6 +159,11 @@ async def identity_of(connection: Any, schema: str) -> str:
     return f"{name} (oid {oid} on system {system}, outlast_branches has oid {table})"
 
 
+def with_table_oid(identity: str, table: int) -> str:
+    """Updates a result of `identity_of` after `outlast_branches` has been recreated."""
+    return f"{identity.rpartition(' ')[0]} {table})"
+
+
 async def check_connection(connection: Any, session: Mapping[str, str], *, accept_unsafe: bool) -> None:
     """Checks that a connection leads directly to the server, with the settings of `session`. Raises `Misconfigured`.
 

@@ -35,11 +35,12 @@ from .checks import (
     has_standbys,
     identity_of,
     require_one_primary,
+    with_table_oid,
 )
 from .connection import PostgresConnection
-from .dial import Dialer
+from .dial import POOLER, Dialer
 from .dsn import address_of
-from .errors import HELD, is_loss, said, unavailable, was_cut_short
+from .errors import HELD, LOCK_TIMEOUT, is_loss, is_shared_session, said, unavailable, was_cut_short
 from .names import identifier
 from .pool import LOST, Pool
 from .split_brain import SplitBrainWatch
@@ -50,6 +51,12 @@ _GRACE_S: Final = 1.0
 """How long after the server's statement timeout the client closes the connection."""
 
 _FOR_RECORDS: Final = {"default_transaction_isolation": "read committed"}
+
+_TABLES_LOCKED: Final = (
+    "a connection could not be set up, because another session, such as pg_restore or a migration, has locked "
+    "Outlast's tables. If that session is waiting for a prepared branch (see `outlast doctor --postgres`), cancel it, "
+    "so that the participant can finish the branch. The error was"
+)
 
 END_WITHIN_MS: Final = 1000
 """How long the server waits for a terminated backend to exit."""
@@ -103,6 +110,8 @@ class Connections:
             text = "the startup checks timed out; if there are synchronous standbys, make sure that one is connected"
             raise Unavailable(text) from error
         except (*LOST, asyncpg.PostgresError) as error:
+            if is_shared_session(error):
+                raise Misconfigured(POOLER) from error
             raise unavailable("the startup checks failed", error) from error
         finally:
             connection.terminate()
@@ -145,7 +154,8 @@ class Connections:
                 await connection.execute(self._statements)
         except (asyncpg.PostgresError, *LOST) as error:
             connection.terminate()
-            raise unavailable("a connection could not be set up", error) from error
+            is_locked = getattr(error, "sqlstate", None) == LOCK_TIMEOUT
+            raise unavailable(_TABLES_LOCKED if is_locked else "a connection could not be set up", error) from error
         except BaseException:
             connection.terminate()
             raise
@@ -191,6 +201,14 @@ class Connections:
             except Misconfigured as error:
                 return str(error)
         return None
+
+    async def refresh_identity(self) -> None:
+        """Updates `identity` if a restore or a migration has recreated Outlast's tables. Raises `Unavailable`."""
+        name = f"{identifier(self._schema)}.outlast_branches"
+        async with self.borrow("cannot identify the database", Rank.LISTING) as connection:
+            ((table,),) = await connection.rows("SELECT to_regclass(%s)::oid", (name,))
+        if self.identity is not None and table is not None:
+            self.identity = with_table_oid(self.identity, table)
 
     async def has_table(self, name: str) -> bool:
         """Whether a table exists, even if this user lacks privileges on it."""

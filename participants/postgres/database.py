@@ -68,6 +68,11 @@ class PostgresDatabase(PreparedDatabase):
         self.shows_what_may_be_lost = await self.connections.open()
         self.identity = self.connections.identity
 
+    async def refresh_identity(self) -> None:
+        """Notices if a dump was restored while the participant was running."""
+        await self.connections.refresh_identity()
+        self.identity = self.connections.identity
+
     async def close(self) -> None:
         """Closes all connections."""
         await self._watch.close()

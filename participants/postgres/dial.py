@@ -120,7 +120,12 @@ class Dialer:
         self._current, self.server = host, (host, timeline)
         if timeline is not None:
             if self.timelines.is_newer(timeline):
-                _log.warning("switched to the promoted server %s (timeline %d)", host, timeline.number)
+                _log.warning(
+                    "switched to the promoted server %s (timeline %d). If this was a point-in-time restore, or the "
+                    "standby was behind, commits are missing: compare this database with the others",
+                    host,
+                    timeline.number,
+                )
                 self.disconnect_older_than(timeline)
             self._connections[connection] = timeline
         self.timelines.note(timeline)

@@ -28,6 +28,7 @@ STATEMENT_TIMEOUT: Final = "57014"
 IDLE_TIMEOUT: Final = "25P03"
 
 NO_SUCH_STATEMENT: Final = "26000"
+DUPLICATE_STATEMENT: Final = "42P05"
 NO_SUCH_TABLE: Final = "42P01"
 DISK_FULL: Final = "53100"
 ONLY_READS: Final = "25006"
@@ -134,6 +135,11 @@ def is_loss(error: Any) -> bool:
     """
     code = str(error.sqlstate or "")
     return code == ONLY_READS or code.startswith(("08", "57P", "58", "XX"))
+
+
+def is_shared_session(error: BaseException) -> bool:
+    """Whether an error on a new connection shows that a pooler shares its server session with other clients."""
+    return getattr(error, "sqlstate", None) in (DUPLICATE_STATEMENT, NO_SUCH_STATEMENT)
 
 
 def lacks_own_table(error: Any) -> bool:

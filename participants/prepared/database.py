@@ -126,6 +126,9 @@ class PreparedDatabase(ABC):
     async def close(self) -> None:
         """Closes all connections, also after `open` has failed."""
 
+    async def refresh_identity(self) -> None:  # noqa: B027  # only some databases can change it while they are open
+        """Updates `identity`. Raises `Unavailable`."""
+
     def require_standbys(self) -> None:  # noqa: B027  # most need nothing of it
         """Raises `Unavailable` if nothing would become durable now. For databases with a `durability_barrier`."""
 

@@ -506,6 +506,7 @@ class PreparedManager:
         # A floor that is saved from here on, perhaps with an epoch, allows no pruning before the round after the next.
         self._floors = _floors_of(self._saved)
         await self._steps.tidy()
+        await self.database.refresh_identity()
 
     async def _release_hooks(self) -> None:
         """Finds the branches with commit hooks that another participant of this database has ended."""

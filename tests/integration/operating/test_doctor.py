@@ -429,6 +429,16 @@ async def _without(look: Any, words: str) -> bool:
     return found is not None and words not in found["todo"]
 
 
+async def test_a_lock_on_the_step_table_does_not_hide_the_other_facts(dsn: str) -> None:
+    restore = await asyncpg.connect(dsn)
+    try:
+        await restore.execute("CREATE TABLE outlast_step(cluster varchar(24) NOT NULL, changed_at timestamp NOT NULL)")
+        await restore.execute("BEGIN; LOCK TABLE outlast_step")
+        assert (await look_at_postgres("db", dsn)).trouble is None
+    finally:
+        await restore.close()
+
+
 async def test_old_records_of_steps_are_counted_for_each_cluster(
     dsn: str, mariadb: MariaDbServer, mariadb_database: str
 ) -> None:

@@ -682,6 +682,20 @@ async def test_a_connection_pooler_is_detected(dsn, how):
         await manager.close()
 
 
+async def test_a_participant_that_cannot_start_says_that_its_tables_are_locked(dsn):
+    manager = PostgresManager(dsn, operations)
+    await manager.open()
+    await manager.close()
+    restore = await asyncpg.connect(dsn)
+    try:
+        await restore.execute("BEGIN; LOCK TABLE outlast_branches")
+        with pytest.raises(Unavailable, match="such as pg_restore or a migration, has locked Outlast's tables"):
+            await manager.open()
+    finally:
+        await restore.close()
+        await manager.close()
+
+
 async def test_connection_errors_do_not_reveal_the_password(dsn):
     for wrong, error in (
         ("mysql://ann:secret@db/shop", Misconfigured),

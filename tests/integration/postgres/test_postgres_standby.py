@@ -257,6 +257,21 @@ async def test_the_identity_changes_if_all_tables_are_dropped_but_not_if_they_ar
         assert bench.manager.database_identity != identity
 
 
+async def test_the_identity_changes_if_a_dump_is_restored_under_a_running_participant(pair):
+    async with bench_on(pair.primary.dsn("test")) as bench:
+        identity = bench.manager.database_identity
+        await bench.manager.tidy()
+        assert bench.manager.database_identity == identity
+        await bench.sql("CREATE TABLE restored (LIKE outlast_branches INCLUDING ALL)")
+        await bench.sql("DROP TABLE outlast_branches")
+        await bench.sql("ALTER TABLE restored RENAME TO outlast_branches")
+        await bench.manager.tidy()
+        changed = bench.manager.database_identity
+        assert changed != identity
+        await bench.restart()
+        assert bench.manager.database_identity == changed
+
+
 async def test_an_epoch_read_at_startup_is_saved_again(pair):
     """What a crash has left of the last time may not have reached the standby."""
     async with bench_on(pair.primary.dsn("test"), through=pair.both, **IMPATIENT) as bench:
