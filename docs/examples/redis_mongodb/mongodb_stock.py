@@ -50,16 +50,23 @@ class Stock(PerBranchManager):
         # Unlike a read, this write waits until the transaction of an interrupted `do` has committed or aborted.
         step = {"_id": branch.idempotency_key}
         record = await self.steps.find_one_and_update(step, {"$inc": {"calls": 1}}, upsert=True)
-        return record["result"] if record is not None and record.get("state") == "done" else None
+        if record is None or record.get("state") != "done":
+            return None
+        # None means "not done", so a step that has no result must return something else.
+        return True if record.get("result") is None else record["result"]
 
     async def undo(self, branch: BranchId, payload: Any, done: Any) -> None:
         step, undone = {"_id": branch.idempotency_key}, {"$set": {"state": "undone"}}
 
         async def put_back(session: Any) -> None:
-            record = await self.steps.find_one_and_update(step, undone, upsert=True, session=session)
-            if record is not None and record.get("state") == "done":
+            record = await self.steps.find_one_and_update(step, undone, session=session)
+            if record is None or "state" not in record:
+                raise LookupError("the step record is missing")
+            if record["state"] == "done":
                 more = {"$inc": {"available": payload["quantity"]}}
-                await self.stock.update_one({"_id": payload["sku"]}, more, session=session)
+                updated = await self.stock.update_one({"_id": payload["sku"]}, more, session=session)
+                if updated.matched_count != 1:
+                    raise LookupError("the product is missing")
 
         async with self.client.start_session() as session:
             await session.with_transaction(put_back)

@@ -29,7 +29,9 @@ redis.call('HSET', KEYS[1], 'state', 'done', 'left', left)
 return left
 """
 UNDO = """
-if redis.call('HGET', KEYS[1], 'state') == 'done' then redis.call('INCRBY', KEYS[2], ARGV[1]) end
+local state = redis.call('HGET', KEYS[1], 'state')
+if not state then return redis.error_reply('the step record is missing') end
+if state == 'done' then redis.call('INCRBY', KEYS[2], ARGV[1]) end
 redis.call('HSET', KEYS[1], 'state', 'undone')
 """
 
@@ -61,7 +63,8 @@ class Stock(PerBranchManager):
         return {"available": int(left)}
 
     async def find_done(self, branch: BranchId, payload: Any) -> Any:
-        if not is_valid(payload):
+        # Do not use `is_valid` here: its rules may have become stricter since the step ran.
+        if not has_keys(payload):
             return None
         record, _ = keys(branch, payload)
         await self.redis.hincrby(record, "attempt", 1)  # from now on, the Lua script rejects all earlier attempts
@@ -78,8 +81,15 @@ class Stock(PerBranchManager):
 
 def is_valid(payload: Any) -> bool:
     match payload:
-        case {"sku": str(sku), "quantity": quantity} if type(quantity) is int:  # isinstance() would accept a bool
-            return sku.isprintable() and 0 < quantity < 2**53  # Lua cannot compare larger integers exactly
+        case {"quantity": quantity} if type(quantity) is int:  # isinstance() would accept a bool
+            return has_keys(payload) and 0 < quantity < 2**53  # Lua cannot compare larger integers exactly
+    return False
+
+
+def has_keys(payload: Any) -> bool:
+    match payload:
+        case {"sku": str(sku)}:
+            return sku.isprintable()
     return False
 
 

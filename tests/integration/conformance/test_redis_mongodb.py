@@ -113,15 +113,43 @@ async def test_the_recipe_passes_the_check(store, new_manager):
 
 async def test_repeated_and_delayed_calls_have_no_second_effect(store, new_manager):
     """`PerBranchManager` repeats a call whose outcome is unknown, which the check cannot bring about."""
-    repeated, delayed = BranchId("direct-1-1", "stock"), BranchId("direct-1-2", "stock")
+    repeated = BranchId("direct-1-1", "stock")
     async with opened(new_manager()) as manager:
         assert [await manager.do(repeated, ONE) for _ in range(2)] == [{"available": 999}] * 2
         assert store.available() == 999
-        for branch in (repeated, repeated, delayed):
-            await manager.undo(branch, ONE, None)
+        for _ in range(2):
+            await manager.undo(repeated, ONE, None)
             with pytest.raises(Refuse, match="undone"):
-                await manager.do(branch, ONE)
+                await manager.do(repeated, ONE)
     assert store.available() == 1000
+
+
+async def test_a_compensation_fails_if_the_step_record_is_missing(store, new_manager):
+    branch = BranchId("direct-1-2", "stock")
+    async with opened(new_manager()) as manager:
+        for _ in range(2):
+            with pytest.raises((LookupError, redis.ResponseError), match="the step record is missing"):
+                await manager.undo(branch, ONE, {"available": 999})
+            assert await manager.find_done(branch, ONE) is None  # which leaves a record with only the counter
+
+
+async def test_a_step_is_found_after_the_validation_has_become_stricter(store, new_manager, monkeypatch):
+    branch = BranchId("direct-1-8", "stock")
+    async with opened(new_manager()) as manager:
+        await manager.do(branch, ONE)
+        monkeypatch.setattr(f"{type(manager).__module__}.is_valid", lambda _payload: False)
+        assert await manager.find_done(branch, ONE) == {"available": 999}
+
+
+@pytest.mark.parametrize("store", [MongoDb], indirect=True, ids=["mongodb"])
+async def test_mongodb_finds_a_step_without_a_result_and_needs_the_product_to_compensate_it(store, new_manager):
+    branch = BranchId("direct-1-9", "stock")
+    store.client.shop.steps.insert_one({"_id": branch.idempotency_key, "state": "done", "result": None})
+    async with opened(new_manager()) as manager:
+        assert await manager.find_done(branch, ONE) is True
+        with pytest.raises(LookupError, match="the product is missing"):
+            await manager.undo(branch, ONE | {"sku": "discontinued"}, True)
+        assert await manager.find_done(branch, ONE) is True
 
 
 async def test_an_invalid_payload_is_refused_and_needs_no_compensation(store, new_manager):
