@@ -25,6 +25,9 @@ SAGA: Final = "saga"
 PERSON_S: Final = 86_400.0
 """How long a step without its own timeout may wait to be completed before it is reported."""
 
+OLD_SAGA_S: Final = 300.0
+"""The age from which an undecided saga could have been stuck under an earlier leader, with default settings."""
+
 MANY_KEPT: Final = 10_000
 """How many step records of ended sagas are tolerated. Participants delete them gradually, so some always remain."""
 
@@ -45,6 +48,15 @@ def judge(txn: Mapping[str, Any], now: float, *, limit_s: float) -> Iterable[Fin
                 yield _not_completed(txn, each, late_s, due)
         elif stuck or (each["for"] in ("step", "undo") and each["trouble"] and late_s > limit_s):
             yield _failing(txn, each, stuck=stuck, since=due if late_s > 0 else seconds_of(each.get("since")))
+        elif decided is None and _may_be_stuck(txn, each, now):
+            yield _failing(txn, each, stuck=False, since=seconds_of(each.get("since")))
+
+
+def _may_be_stuck(txn: Mapping[str, Any], each: Mapping[str, Any], now: float) -> bool:
+    """Whether a step of an old saga is failing with a bug. A new leader cannot tell for how long it has done so."""
+    trouble, started = each["trouble"], seconds_of(txn.get("started_at"))
+    has_bug = bool(trouble) and (is_unhandled_exception(trouble) or is_compensation_failure(trouble))
+    return has_bug and started is not None and now - started > OLD_SAGA_S
 
 
 def _failing(txn: Mapping[str, Any], each: Mapping[str, Any], *, stuck: bool, since: float | None) -> Finding:

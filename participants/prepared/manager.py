@@ -357,7 +357,7 @@ class PreparedManager:
                 if kind is Commit and type(step.answer) is Contradicted:
                     _log.error(
                         "ALARM: branch %s of %s must be committed, but it is %s. It may have been ended manually, or "
-                        "lost in a failover or in a restore from a dump",
+                        "lost in a failover or in a restore from a dump. Run `outlast doctor` for the repair steps",
                         message.branch,
                         message.gid,
                         step.answer.state,

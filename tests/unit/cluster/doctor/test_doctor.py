@@ -907,6 +907,17 @@ def test_many_steps_that_are_stuck_with_the_same_error_are_printed_once(capsys, 
     assert len(report.to_json()["findings"]) == len(errors)
 
 
+@pytest.mark.parametrize(
+    ("trouble", "age_s", "severities"),
+    [("operation_failed", 400, [Severity.WARNING]), ("operation_failed", 200, []), ("locked: account", 400, [])],
+)
+def test_a_failing_step_of_an_old_saga_is_reported_before_a_new_leader_marks_it_as_stuck(trouble, age_s, severities):
+    wait = {"for": "step", "branch": "pay", "participant": "bank", "trouble": trouble, "stuck": False}
+    saga = {"gid": GID, "decision": None, "decided_at": None, "branches": [wait], "waiting_for": [wait]}
+    saga |= {"started_at": "1970-01-01T00:00:00Z", "expires_at": "1970-01-01T01:00:00Z"}
+    assert [each.severity for each in sagas.judge(saga, age_s, limit_s=60)] == severities
+
+
 def test_advice_about_restarts_is_printed_only_if_something_is_wrong(capsys):
     report = Report(seen=["node n1"], restart=Restart(helps=False, why="a new leader would wait, too"))
     _show(report)
