@@ -63,7 +63,10 @@ def finding(where: str, severity: Severity, code: str, what: str, todo: str) -> 
 def only_reads(where: str) -> Finding:
     """The warning for a read-only database server that has prepared branches."""
     what = "this server is read-only, so its prepared branches cannot be committed or rolled back here"
-    todo = "if this server is the primary, make it writable again; otherwise, inspect the primary"
+    todo = (
+        "if another server is now the primary, keep this one read-only, and inspect that server; if this server is "
+        "still the primary, make it writable again"
+    )
     return finding(where, Severity.WARNING, "read_only", what, todo)
 
 

@@ -137,7 +137,7 @@ async def look(where: str, dsn: str) -> MariaDbFacts:
         from outlast.participants.manager import Unavailable
         from outlast.participants.mariadb.dial import connect
         from outlast.participants.mariadb.dsn import Address
-        from outlast.participants.mariadb.errors import ACCESS_DENIED, LOST, XA_FAILED, code_of, said
+        from outlast.participants.mariadb.errors import ACCESS_DENIED, LOCK_TIMEOUT, LOST, XA_FAILED, code_of, said
         from outlast.participants.prepared.database import Misconfigured
     except ModuleNotFoundError:
         facts.trouble = DRIVER_MISSING
@@ -195,7 +195,11 @@ async def look(where: str, dsn: str) -> MariaDbFacts:
         facts.replication = await replication_status(session, is_semi_sync=_is_semi_sync(facts))
         facts.replica = await replicas.look(session)
         if await session.rows(_STEPS_SQL):  # the table is visible only with a privilege on it
-            facts.steps_kept = {str(cluster): int(kept) for cluster, kept in await session.rows(_KEPT_SQL)}
+            try:
+                facts.steps_kept = {str(cluster): int(kept) for cluster, kept in await session.rows(_KEPT_SQL)}
+            except asyncmy.errors.MySQLError as error:
+                if code_of(error) != LOCK_TIMEOUT:  # this optional count must not hide the facts about the lock
+                    raise
     except (asyncmy.errors.MySQLError, *LOST) as error:
         denied = code_of(error) in (*ACCESS_DENIED, XA_FAILED)
         rights = f"; the user needs GRANT {flavor.global_privileges} ON *.*" if denied else ""
@@ -309,7 +313,8 @@ def judge(
                     where=facts.where,
                     what=f"connection {connection} has been waiting for a metadata lock for {lasting(age_s)}: {query}",
                     todo=f"end the prepared branch that uses the table; {facts.flavor.name} does not report which "
-                    "branch that is",
+                    "branch that is. If this statement is blocking the participant too, cancel it instead, so that the "
+                    f"participant can end the branch: KILL QUERY {connection};",
                     since=since_now(age_s),
                     about=(str(connection),),
                 )

@@ -439,6 +439,18 @@ async def test_a_lock_on_the_step_table_does_not_hide_the_other_facts(dsn: str) 
         await restore.close()
 
 
+async def test_a_lock_on_the_step_table_does_not_hide_the_other_facts_on_mariadb(
+    mariadb: MariaDbServer, mariadb_database: str
+) -> None:
+    dump = await connect(mariadb, mariadb_database)
+    try:
+        await dump.run("CREATE TABLE outlast_step(cluster varchar(24) NOT NULL, changed_at timestamp NOT NULL)")
+        await dump.run("LOCK TABLES outlast_step WRITE")
+        assert (await look_at_mariadb("db", mariadb.dsn(mariadb_database))).trouble is None
+    finally:
+        await dump.close()
+
+
 async def test_old_records_of_steps_are_counted_for_each_cluster(
     dsn: str, mariadb: MariaDbServer, mariadb_database: str
 ) -> None:
