@@ -115,6 +115,31 @@ async function transaction(db, end, body) {
   }
 }
 
+const TRANSACTION_CONTROL = /(^|;)\s*(begin|start|commit|end|abort|rollback(?!\s+to\b)|prepare\s+transaction)\b/i;
+
+/** Calls `work` or `compensate`, and fails if its statements could commit separately from the branch's record. */
+async function confined(db, logic, ...args) {
+  const running = new Set();
+  let returned = false;
+  let misuse;
+  const query = (sql, values) => {
+    if (returned) misuse ??= new Error(`${logic.name} ran a query after it had returned`);
+    if (TRANSACTION_CONTROL.test(sql.text ?? sql)) misuse ??= new Error(`${logic.name} ran BEGIN, COMMIT or ROLLBACK`);
+    if (misuse) return Promise.reject(misuse);
+    const result = db.query(sql, values).finally(() => running.delete(result));
+    running.add(result);
+    return result;
+  };
+  try {
+    const value = await logic({ query }, ...args);
+    if (running.size) misuse ??= new Error(`${logic.name} returned without awaiting a query`);
+    return value;
+  } finally {
+    returned = true;
+    if (misuse) throw misuse; // even if the business logic has caught the error
+  }
+}
+
 const refused = (field, reason) => [200, { [field]: "refused", reason, retryable: false }];
 const staleEpoch = (epoch) => [409, { code: "stale_epoch", epoch }];
 
@@ -126,7 +151,7 @@ async function prepare({ db, m, record, hasEnded, epoch }) {
   if (hasEnded) return refused("vote", "ended"); // rule 18
   const result = await transaction(db, `PREPARE TRANSACTION ${pg.escapeLiteral(xid(m))}`, async () => {
     await store(db, "branches", m, { state: "committed" }); // becomes visible if and only if the work commits
-    return work(db, m.payload);
+    return confined(db, work, m.payload);
   });
   if (!(result instanceof Refuse)) return [200, { vote: "prepared", result }];
   await store(db, "branches", m, { state: "aborted", reason: result.message }); // rule 5
@@ -186,7 +211,7 @@ async function doStep({ db, m, record, hasEnded, epoch }) {
   if (record) return stepResponse(record); // rule 4
   if (hasEnded) return refused("state", "ended"); // rule 25
   const done = await transaction(db, "COMMIT", async () =>
-    store(db, "steps", m, { state: "done", result: await work(db, m.payload) }),
+    store(db, "steps", m, { state: "done", result: await confined(db, work, m.payload) }),
   );
   if (!(done instanceof Refuse)) return stepResponse(done);
   if (m.kind === "retry") return [503, { code: "pending", reason: done.message }]; // rule 23
@@ -197,7 +222,7 @@ async function undoStep({ db, m, record, hasEnded }) {
   if (!record && hasEnded) return [200, { state: "undone" }]; // rule 25
   if (!record && m.acknowledged) return [409, { state: "unknown" }]; // rule 10
   const failure = await transaction(db, "COMMIT", async () => {
-    if (record?.state === "done") await compensate(db, record.request.payload, record.result); // rule 20
+    if (record?.state === "done") await confined(db, compensate, record.request.payload, record.result); // rule 20
     await store(db, "steps", m, { state: "undone", reason: "undone" }); // rule 21
   });
   return failure ? [503, { code: "pending", reason: failure.message }] : [200, { state: "undone" }];

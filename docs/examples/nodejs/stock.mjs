@@ -8,7 +8,11 @@ export const schema = `
   CREATE TABLE IF NOT EXISTS stock(sku text PRIMARY KEY, available bigint NOT NULL);
   INSERT INTO stock SELECT unnest(ARRAY['tea', 'cups']), 1000 WHERE NOT EXISTS (SELECT FROM stock)`;
 
-/** Does the work of a branch or step, inside a transaction on `db`, and returns its result. */
+/**
+ * Does the work of a branch or step, inside a transaction on `db`, and returns its result.
+ * `db` has only the method `query`. Await every query, and do not run BEGIN, COMMIT or ROLLBACK.
+ * The same rules apply to `compensate`.
+ */
 export async function work(db, payload) {
   const { op, sku, quantity } = payload ?? {};
   if (op !== "take") throw new Refuse("unknown_operation");
@@ -23,5 +27,6 @@ export async function work(db, payload) {
 
 /** Compensates a step. It is called once, and only if `work` has committed. */
 export async function compensate(db, { sku, quantity }) {
-  await db.query("UPDATE stock SET available = available + $2 WHERE sku = $1", [sku, quantity]);
+  const { rowCount } = await db.query("UPDATE stock SET available = available + $2 WHERE sku = $1", [sku, quantity]);
+  if (rowCount !== 1) throw new Error(`cannot return stock to the unknown SKU ${sku}`); // the cluster retries
 }

@@ -15,6 +15,7 @@ from outlast.cluster.cli import main
 from outlast.cluster.conformance.rules import Rule
 from outlast.cluster.conformance.run import check
 from outlast.cluster.conformance.target import Target
+from outlast.cluster.http_client import Caller
 from outlast.cluster.local.cluster import LocalCluster
 from outlast.cluster.local.ports import HOST, free_ports
 from tests import ROOT
@@ -109,6 +110,40 @@ async def test_the_example_passes_every_rule(example, dsn, database):
     assert (report.findings, report.unchecked, report.error) == ([], {}, None), "\n".join(report.lines())
     assert report.passed == set(Rule)
     assert await database.fetch("SELECT FROM pg_prepared_xacts WHERE database = current_database()") == []
+
+
+TAKE = "db.query('UPDATE stock SET available = available - 10')"
+
+
+@pytest.mark.parametrize(
+    "work",
+    [
+        f"await db.query('BEGIN'); await {TAKE}; await db.query('COMMIT');",
+        f"await {TAKE}; await db.query('ROLLBACK').catch(() => {{}});",
+        f"{TAKE}.catch(() => {{}});",
+    ],
+    ids=["its own transaction", "a caught rollback", "no await"],
+)
+async def test_work_that_leaves_its_transaction_fails(example, dsn, database, work):
+    logic = example / "stock.mjs"
+    original = logic.read_text()
+    logic.write_text(original.replace("function work(", f"function work(db) {{ {work} }}\nasync function unused("))
+    try:
+        async with participant(example, dsn) as (url, _), Caller() as caller:
+            for call in ("do", "prepare"):
+                body = {"gid": "shop-1-1", "branch": call, "epoch": 1, "payload": None}
+                assert (await caller.once("POST", f"{url}/{call}", body=body, within_s=60)).status == 503
+    finally:
+        logic.write_text(original)
+    assert await database.fetchval("SELECT min(available) FROM stock") == 1000
+
+
+async def test_a_compensation_that_changes_nothing_is_retried(example, dsn, database):
+    body = {"gid": "shop-1-1", "branch": "tea", "epoch": 1, "kind": "step", "payload": take("tea", 1)}
+    async with participant(example, dsn) as (url, _), Caller() as caller:
+        assert (await caller.once("POST", f"{url}/do", body=body, within_s=60)).body["state"] == "done"
+        await database.execute("DELETE FROM stock WHERE sku = 'tea'")
+        assert (await caller.once("POST", f"{url}/undo", body=body, within_s=60)).status == 503
 
 
 async def test_sagas_and_a_two_phase_commit_finish_after_the_leader_is_killed(example, dsn, database, tmp_path):
