@@ -63,6 +63,8 @@ def test_the_club_buys_as_the_page_says(tmp_path: Path) -> None:
                     for file, text in files.items():  # now the nodes' ports are known
                         (reader.folder / file).write_text(reader.here(text))
         assert told == [[(450,), (450,)], [(450,), (450,)]]
+        reader.run("python buy.py order-1 tea 2")
+        assert club("SELECT owes FROM member") == [(450,), (450,)], "the same order is bought once"
 
         with SyncClient(reader.urls) as client:
             started = wait_until(lambda: [*client.list(state="started")], "a person is asked")
@@ -73,7 +75,7 @@ def test_the_club_buys_as_the_page_says(tmp_path: Path) -> None:
             opens = datetime.now(UTC).replace(microsecond=0) + timedelta(days=10)
             later = re.sub(r"datetime\(2.*\)", f"datetime.fromisoformat('{opens.isoformat()}')", files["buy.py"])
             (reader.folder / "buy.py").write_text(reader.here(later))
-            reader.run("python buy.py tea 2 &")
+            reader.run("python buy.py order-4 tea 2 &")
 
             def until() -> datetime | None:
                 dates = [branch.waits_until for txn in client.list() for branch in txn.branches if branch.waits_until]

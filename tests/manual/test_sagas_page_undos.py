@@ -121,12 +121,27 @@ class Club:
             await served.stop()
 
     async def ask(self, kind):
-        message = kind(gid=self.gid, branch="shares", payload=b'{"members": ["ann"], "share": 450}')
+        message = kind(gid=self.gid, branch="shares", payload=b'{"shares": {"ann": 450}}')
         return (await self.manager.handle([Envelope(message, Stamp(epoch=1))]))[0]
 
     def owed(self):
         with closing(apsw.Connection(str(self.folder / "club.db"))) as connection:
             return connection.execute("SELECT owes FROM member WHERE name = 'ann'").get
+
+
+async def test_the_shares_add_up_to_the_price_and_need_an_existing_member(tmp_path):
+    async def run(branch, **payload):
+        message = Do(gid=club.gid, branch=branch, payload=json.dumps(payload).encode())
+        return (await manager.handle([Envelope(message, Stamp(epoch=1))]))[0]
+
+    club = Club(tmp_path)
+    manager = SqliteManager(tmp_path / "club.db", club.code["operations"], first_schema=club.schema)
+    await manager.open()
+    try:
+        assert json.loads((await run("bill", op="begin", cents=451)).result)["shares"] == {"ann": 226, "bob": 225}
+        assert (await run("share", op="owe", name="carol", cents=1)).reason == "unknown_member"
+    finally:
+        await manager.close()
 
 
 @pytest.mark.parametrize(("looks", "owed"), [(True, 450), (False, 900)], ids=["as shown", "relying on the key alone"])

@@ -1,4 +1,4 @@
-"""Submits one purchase as a saga. Usage: python buy.py SKU QUANTITY"""
+"""Submits one purchase as a saga. Usage: python buy.py ORDER_ID SKU QUANTITY"""
 
 import sys
 from datetime import UTC, datetime
@@ -11,16 +11,16 @@ from outlast.coordinator.client import Step
 
 OPENS = datetime(2026, 1, 31, 12, tzinfo=UTC)
 
-sku, quantity = sys.argv[1], int(sys.argv[2])
+order, sku, quantity = sys.argv[1], sys.argv[2], int(sys.argv[3])
 plan = Saga(retry_errors=True)
 bill = plan.step(begin.call(cents=450 * quantity)).result
-ready: list[Step] = [plan.step(approve.call(share=bill.share), name="approval", timeout_s=3 * 86_400)]
+ready: list[Step] = [plan.step(approve.call(share=bill.largest), name="approval", timeout_s=3 * 86_400)]
 left_s = (OPENS - datetime.now(UTC)).total_seconds()
 if left_s > 0:
     ready.append(plan.wait(left_s, after=()))  # starts now, instead of after the approval
-plan.step("shares", {"members": bill.members, "share": bill.share}, after=ready)
+plan.step("shares", {"shares": bill.shares}, after=ready)
 plan.step("inventory", {"op": "reserve", "sku": sku, "quantity": quantity})
 letter = plan.retry(mail.call(name="bob"), name="mail")
 with SyncClient(NODES) as client:
-    txn = client.submit(plan, wait="ended")
+    txn = client.submit(plan, key=order, wait="ended")  # running the same order again buys nothing more
     print(txn.reason or txn.result(letter))

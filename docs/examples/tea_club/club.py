@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Any
 
-from outlast import Operations, Started
+from outlast import Operations, Refuse, Started
 from outlast.participants.sqlite import SqliteBranch
 
 operations = Operations("club")
@@ -11,15 +11,17 @@ operations = Operations("club")
 
 @dataclass
 class Bill:
-    members: list[str]
-    share: int
+    shares: dict[str, int]
+    largest: int
 
 
 @operations.operation
 def begin(branch: SqliteBranch, cents: int) -> Bill:
     branch.execute("INSERT INTO purchase VALUES (?, ?, 'begun')", (branch.gid, cents))
-    members = [name for (name,) in branch.execute("SELECT name FROM member")]
-    return Bill(members, share=cents // len(members))
+    members = [name for (name,) in branch.execute("SELECT name FROM member ORDER BY name")]
+    share, remainder = divmod(cents, len(members))
+    shares = {name: share + (index < remainder) for index, name in enumerate(members)}  # these add up to `cents`
+    return Bill(shares, largest=max(shares.values()))
 
 
 @begin.undo
@@ -39,7 +41,8 @@ def forget(branch: SqliteBranch, done: Any) -> None:
 
 @operations.operation
 def owe(branch: SqliteBranch, name: str, cents: int) -> None:
-    branch.execute("UPDATE member SET owes = owes + ? WHERE name = ?", (cents, name))
+    if not branch.one("UPDATE member SET owes = owes + ? WHERE name = ? RETURNING name", (cents, name)):
+        raise Refuse("unknown_member")
 
 
 @owe.undo

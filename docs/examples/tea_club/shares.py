@@ -14,8 +14,8 @@ NODES = ["http://127.0.0.1:7001", "http://127.0.0.1:7002", "http://127.0.0.1:700
 class Shares(PerBranchManager):
     async def do(self, branch: BranchId, payload: Any) -> str:
         plan = Saga(retry_errors=True)
-        for name in payload["members"]:
-            plan.step("club", {"op": "owe", "name": name, "cents": payload["share"]}, after=())
+        for name, cents in sorted(payload["shares"].items()):
+            plan.step("club", {"op": "owe", "name": name, "cents": cents}, after=())
         async with Client(NODES) as client:
             txn = await client.submit(plan, key=branch.idempotency_key, timeout_s=3_600, wait="ended")
         if not txn.ended:
@@ -32,12 +32,14 @@ class Shares(PerBranchManager):
         if await committed(key):
             return
         plan = Saga(retry_errors=True)
-        for name in payload["members"]:
-            plan.retry("club", {"op": "owe", "name": name, "cents": -payload["share"]}, after=())
+        for name, cents in sorted(payload["shares"].items()):
+            plan.retry("club", {"op": "owe", "name": name, "cents": -cents}, after=())
         async with Client(NODES) as client:
             # A saga of retry steps commits before its steps run, so the decision does not mean that the money is back.
             txn = await client.submit(plan, key=key, wait="ended")
         require_ended(txn)
+        if txn.aborted:
+            raise RuntimeError(f"the compensating saga {txn.gid} aborted: {txn.reason}")
 
 
 async def committed(key: str) -> str | None:
