@@ -193,6 +193,23 @@ async def test_a_charge_with_a_lost_response_is_found_after_its_key_expires(stri
     assert strict.service.shown()[0] == ("ch1", 450, "refunded")
 
 
+@pytest.mark.parametrize(("begin", "end"), [(Do, Undo), (Prepare, Abort)], ids=["saga", "reservation"])
+async def test_another_customers_charge_is_not_used_if_the_service_ignores_the_filter(strict, begin, end):
+    other = await strict.told(Do, 1)
+    strict.service.canned = {"GET /charges": (200, [json.loads(other.result)]), "POST /charges": (500, {})}
+    for call in (begin, begin, end):
+        _, status, _ = await strict.send(call, 2)
+        assert status == 503
+    assert strict.service.shown() == [("ch1", 450, "captured")]
+
+
+async def test_a_compensation_also_refunds_a_duplicate_charge(strict):
+    await strict.told(Do)
+    strict.service.charges.append(strict.service.charges[0] | {"id": "ch2"})
+    assert isinstance(await strict.told(Undo), Acked)
+    assert strict.service.shown() == [("ch1", 450, "refunded"), ("ch2", 450, "refunded")]
+
+
 async def test_a_participant_without_a_lookup_charges_twice(strict):
     """The known-bad variant of the page's example: it relies on the key alone."""
     code = strict.folder / "charging.py"

@@ -41,6 +41,8 @@ class Charging(PerBranchManager):
     async def undo(self, branch: BranchId, payload: Any, done: Any) -> None:
         await call("DELETE", f"/charges/{done['id']}", (200, 204, 409))  # 409: perhaps it is already refunded
         expect(await state_of(branch, done["id"]), NOT_CHARGED)
+        if duplicate := await self.find_done(branch, payload):  # the service has ignored the idempotency key
+            await self.undo(branch, payload, duplicate)
 
 
 async def call(method: str, path: str, statuses: tuple[int, ...], **options: Any) -> tuple[int, bytes]:
@@ -56,7 +58,10 @@ def expect(value: object, expected: tuple[object, ...]) -> None:
 
 async def search(branch: BranchId) -> Any:
     _, body = await call("GET", "/charges", (200,), params={"reference": reference(branch)})
-    return json_value(body)
+    charges = json_value(body)
+    if any(charge.get("reference") != reference(branch) for charge in charges):
+        raise RuntimeError("the payment service ignored the search's filter, and returned other customers' charges")
+    return charges
 
 
 async def state_of(branch: BranchId, charge_id: str) -> str | None:
