@@ -238,6 +238,22 @@ async def create_tables(connection: PostgresConnection, schema: str, *names: str
         ours = [str(name) for (name,) in existing if name in TABLES]
         lacking = ", ".join(await _lacking_privileges(connection, schema, ours))
         raise Misconfigured(f"user {user} lacks privileges: GRANT {', '.join(_RIGHTS)} ON {lacking} TO {user}")
+    await _report_missing_keys(connection, schema, names)
+
+
+async def _report_missing_keys(connection: PostgresConnection, schema: str, tables: Iterable[str]) -> None:
+    """Logs an alarm for tables without a unique index, which Outlast relies on to detect repeated requests."""
+    keyless = await connection.rows(
+        "SELECT relname FROM pg_class AS c WHERE relnamespace = to_regnamespace(%s) AND relname = ANY(%s)"
+        " AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisunique AND indisvalid) ORDER BY 1",
+        (identifier(schema), list(tables)),
+    )
+    for (name,) in keyless:
+        _log.error(
+            "ALARM: the table %s has no primary key, so work may take effect twice. A restore or migration may have "
+            "been interrupted. Repeat it, or add the keys from postgresql-tables.sql (see `outlast help POSTGRESQL`)",
+            name,
+        )
 
 
 async def _lacking_privileges(connection: PostgresConnection, schema: str, tables: Iterable[str]) -> list[str]:

@@ -696,6 +696,21 @@ async def test_a_participant_that_cannot_start_says_that_its_tables_are_locked(d
         await manager.close()
 
 
+async def test_a_table_that_has_lost_its_primary_key_raises_an_alarm(dsn, caplog):
+    async def start():
+        manager = PostgresManager(dsn, operations)
+        await manager.open()
+        await manager.close()
+
+    await start()
+    assert "has no primary key" not in caplog.text
+    restore = await asyncpg.connect(dsn)
+    await restore.execute("ALTER TABLE outlast_step DROP CONSTRAINT outlast_step_pkey")
+    await restore.close()
+    await start()
+    assert "ALARM: the table outlast_step has no primary key" in caplog.text
+
+
 async def test_connection_errors_do_not_reveal_the_password(dsn):
     for wrong, error in (
         ("mysql://ann:secret@db/shop", Misconfigured),
