@@ -160,6 +160,8 @@ class Calls:
                     return result
                 if failed.answer is not None and _works(failed):
                     self._nodes.answered(node, None, failed.answer.nodes)
+                elif failed.answer is not None and failed.answer.code == "not_leader":
+                    self._nodes.learn(node, failed.answer.nodes)  # this node may be the only one that is configured
                 perhaps_done = perhaps_done or (failed.done and not harmless)
                 said = said if failed.answer is None else f"; a node had responded earlier: {failed}"
                 cut_off = (cut_off or (failed.gone and failed.done)) and not failed.busy

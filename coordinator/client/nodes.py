@@ -48,14 +48,18 @@ class Nodes:
 
     def answered(self, node: str, leader: str | None, named: str) -> None:
         """Record a response from `node`, with the `leader` that it forwarded to and its node list, `named`."""
-        if self._told != (node, named):
-            self._told = node, named
-            if listed := _trusted(named, node):
-                self.urls = self.given + tuple(url for url in listed if url not in self.given)[:LEARNED_LIMIT]
+        self.learn(node, named)
         self._failed.clear()
         self._begin_with(node if node in self.urls else self.urls[-1])  # it may have been removed meanwhile
         if leader is not None and self.may_follow(leader):
             self._begin_with(leader)
+
+    def learn(self, node: str, named: str) -> None:
+        """Record the node list `named` that `node` has sent."""
+        if self._told != (node, named):
+            self._told = node, named
+            if listed := _trusted(named, node):
+                self.urls = self.given + tuple(url for url in listed if url not in self.given)[:LEARNED_LIMIT]
 
     def _begin_with(self, node: str) -> None:
         self.first = node

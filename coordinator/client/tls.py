@@ -38,12 +38,14 @@ class ClientCertificate:
     """Explains why a node may have closed a connection. A node that rejects a certificate sends no response."""
 
     def __init__(self, file: str | os.PathLike[str]) -> None:
-        """An expired certificate is only logged, because it does no harm at nodes that do not ask for one."""
+        """An unusable certificate is only logged, because it does no harm at nodes that do not ask for one."""
         from ..reading.pem import first_expiry, is_only_for_servers  # imported late because it loads slowly
 
         self._path = Path(file)
         self._expires = first_expiry(self._path)
         self._is_only_for_servers = is_only_for_servers(self._path)
+        if self._is_only_for_servers:
+            _log.warning("the client certificate %s is unusable: its extendedKeyUsage lacks clientAuth", self._path)
         if self._expires is not None and self._expires - datetime.now(UTC) < _EXPIRES_SOON:
             _log.warning("%s; replace it with a new certificate", self._validity(self._expires))
 

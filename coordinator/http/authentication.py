@@ -82,8 +82,8 @@ def _with_cluster_token(head: Head, credentials: Credentials) -> Caller:
         return Caller(CLUSTER_CALLER, Role.OPERATOR, credentials=_bearer(token))
     if FOR not in head.headers and PASSED_ON in head.headers and credentials.accepts_certificates:
         raise CannotForward(
-            "the node that forwarded this request has no callers_file yet, so the leader cannot tell who sent it; "
-            "nothing was done. Use another node"
+            "the node that forwarded this request has no callers_file yet, so the leader cannot tell who sent it. "
+            "Use another node; nothing was done"
         )
     name = head.headers.get(FOR, CLUSTER_CALLER)
     if name == CLUSTER_CALLER:

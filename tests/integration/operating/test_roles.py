@@ -369,9 +369,10 @@ async def test_a_follower_without_callers_cannot_lend_its_rights(unstarted: Site
     assert (reply.status, "has no callers_file yet" in reply.json["detail"]) == (503, True)
 
 
-async def test_a_client_moves_on_from_a_follower_without_callers(unstarted: Site) -> None:
+@pytest.mark.parametrize("configured", [("n2", "n1"), ("n2",)])
+async def test_a_client_moves_on_from_a_follower_without_callers(unstarted: Site, configured: tuple[str, ...]) -> None:
     await unstarted.start(without_callers="n2")
-    urls = [unstarted.nodes[node].url for node in ("n2", "n1")]
+    urls = [unstarted.nodes[node].url for node in configured]
     async with Client(urls, token=TOKEN, ca=unstarted.pki.ca) as client:
         assert (await client.submit([Branch("stock", {})])).committed
         assert client.retries.repeated == 1
