@@ -82,10 +82,7 @@ async def _backup(arguments: argparse.Namespace, caller: Caller) -> int:
                 last = error if isinstance(error, Unreachable) else Unreachable(f"{url}: {error}")
             continue
         if not isinstance(found, ApiResponse):
-            header, size = found
-            _show(arguments, file, header, size)
-            if header.newest is None:
-                complain(_NOTHING_SAVED, OK)
+            _show(arguments, file, *found)
             return OK
         last = found
         if last.status != 503:
@@ -206,6 +203,8 @@ def timestamp(unix_ms: int) -> str:
 
 
 def _show(arguments: argparse.Namespace, file: Path, header: CopyHeader, size: int) -> None:
+    if header.newest is None:
+        complain(_NOTHING_SAVED, OK)
     shown = document(file, header, size)
     if arguments.json:
         print_json(shown)

@@ -57,7 +57,7 @@ def is_resolved(txn: Transaction, name: str, outcome: Decision, tally: Tally) ->
             code="not_decided",
         )
     if (queued := _queued_work(txn, branch)) is not None:
-        ahead = ", ".join(sorted(owed_branches(txn))) or "a delay"
+        ahead = " and ".join(f"the step {each}" for each in sorted(owed_branches(txn))) or "a delay"
         raise Conflict(
             f"branch {name} of {txn.gid} cannot be resolved yet, because the saga is waiting for {ahead}{nothing}. "
             f"Outlast will still run {queued}. If you have done that work manually, stop {branch.participant} now, "
@@ -189,7 +189,7 @@ def _queued_work(txn: Transaction, branch: Branch) -> str | None:
     if txn.ended_at is not None or branch.name in owed_branches(txn):
         return None
     if txn.decision is Decision.ABORT and branch.kind is StepKind.STEP and branch.vote is VoteKind.DONE:
-        return f"the compensation of {branch.name}"
+        return f"the compensation of the step {branch.name}"
     if txn.decision is Decision.COMMIT and branch.kind is StepKind.RETRY and branch.vote is None:
         return f"the step {branch.name}"
     return None

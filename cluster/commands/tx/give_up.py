@@ -11,7 +11,7 @@ from outlast.participants.cli.argument_types import a_text
 
 from ...http_client import Caller
 from ...outages import is_outage
-from ...response_checks import transaction
+from ...response_checks import transaction, with_exception
 from ..confirmation import objection
 from ..nodes import with_nodes
 from ..options import show_examples
@@ -76,7 +76,7 @@ def give_up(arguments: argparse.Namespace) -> int:
         count = sum(len(event_keys_of(txn)) for txn in events.values())
         are, them = ("event is", "it") if count == 1 else ("events are", "them")
         found = f"{count} {are} stuck: {some(map(_described, events.values()))}"
-        found += f". Last errors: {some(_errors(events), separator='; ')}"
+        found += f"\nLast errors: {some(_errors(events), separator='; ')}"
         question = f"Give {them} up? Outlast will not deliver {them} again, and will discard the data."
         if (why := objection(found, question)) is not None:
             return complain(f"nothing was given up{why}", FAILED)
@@ -145,9 +145,9 @@ def _errors(events: Mapping[str, dict[str, Any]]) -> list[str]:
     counts: Counter[str] = Counter()
     for txn in events.values():
         for wait in txn["waiting_for"]:
-            kind = (wait["trouble"] or "no answer").partition(": ")[0]
+            kind = with_exception((wait["trouble"] or "no answer").partition(": ")[0], wait)
             counts[kind] += len(event_keys_of(txn))
-    return [f"{kind} ({count} {'event' if count == 1 else 'events'})" for kind, count in counts.most_common()]
+    return [f"{kind} for {count} {'event' if count == 1 else 'events'}" for kind, count in counts.most_common()]
 
 
 def _has_filters(arguments: argparse.Namespace) -> bool:

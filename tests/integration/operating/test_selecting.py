@@ -269,7 +269,7 @@ def test_stuck_events_are_given_up_after_confirmation(client, tx):
     assert "outlast tx give-up --participant=desk --topic=" in tx("abort", stuck()[0]["gid"], status=1)
     assert "select events with a filter" in tx("give-up", "--yes", status=2)
     assert "pass --yes. 1 event is stuck: placed 7 for desk" in tx("give-up", "--key", "7", status=1)
-    assert "Last errors: closed (2 events)" in tx("give-up", "--topic", "placed", status=1)
+    assert "Last errors: closed for 2 events" in tx("give-up", "--topic", "placed", status=1)
     assert len(stuck()) == 3
     assert tx("give-up", "--topic", "placed", "--yes", "--note", "sent by hand") == "2 given up\n"
     wait_until(lambda: handled == ["7"], "the event behind a stuck one is delivered")

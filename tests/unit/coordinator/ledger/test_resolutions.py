@@ -470,7 +470,10 @@ async def test_skipping_a_step_of_a_committed_saga_does_not_advise_a_compensatio
 
 @pytest.mark.parametrize(
     ("kind", "stuck", "queued", "work"),
-    [("retry", "first", "second", "the step second"), ("step", "second", "first", "the compensation of first")],
+    [
+        ("retry", "first", "second", "the step second"),
+        ("step", "second", "first", "the compensation of the step first"),
+    ],
 )
 async def test_resolving_a_step_too_early_warns_that_it_will_still_run(node, tx, scripted, kind, stuck, queued, work):
     scripted.rule = lambda heard: honest(heard) if heard.body["branch"] == "first" and kind == "step" else http(500)
@@ -489,7 +492,7 @@ async def test_resolving_a_step_too_early_warns_that_it_will_still_run(node, tx,
     await eventually(waits_for_the_stuck_step)
     status, _, err = await tx("resolve", gid, "--branch", queued, "--abort")
     assert status == 1
-    assert f"the saga is waiting for {stuck}" in err
+    assert f"the saga is waiting for the step {stuck}" in err
     assert f"Outlast will still run {work}." in err
 
 
