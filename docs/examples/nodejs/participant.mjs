@@ -115,16 +115,23 @@ async function transaction(db, end, body) {
   }
 }
 
-const TRANSACTION_CONTROL = /(^|;)\s*(begin|start|commit|end|abort|rollback(?!\s+to\b)|prepare\s+transaction)\b/i;
+const COMMENT_OR_QUOTED = /--.*|\/\*[^]*?\*\/|\be'(?:[^'\\]|\\[^]|'')*'|'[^']*'|"[^"]*"|(\$(?!\d)\w*\$)[^]*?\1/gi;
+const TRANSACTION_CONTROL =
+  /(^|;)\s*(begin|start|commit|end|abort|rollback(?!\s+((work|transaction)\s+)?to\b)|prepare\s+transaction)\b/i;
+const controlsTransaction = (sql) => TRANSACTION_CONTROL.test(sql.replace(COMMENT_OR_QUOTED, " "));
+
+// A query that the business logic does not await fails its own branch, and must not end the process.
+process.on("unhandledRejection", (error) => console.error("a promise failed without being awaited:", error));
 
 /** Calls `work` or `compensate`, and fails if its statements could commit separately from the branch's record. */
 async function confined(db, logic, ...args) {
   const running = new Set();
   let returned = false;
   let misuse;
-  const query = (sql, values) => {
+  const query = (sql, values, callback) => {
+    if (callback || typeof values === "function") throw new Error(`${logic.name} passed a callback; use await instead`);
     if (returned) misuse ??= new Error(`${logic.name} ran a query after it had returned`);
-    if (TRANSACTION_CONTROL.test(sql.text ?? sql)) misuse ??= new Error(`${logic.name} ran BEGIN, COMMIT or ROLLBACK`);
+    if (controlsTransaction(sql.text ?? sql)) misuse ??= new Error(`${logic.name} ran BEGIN, COMMIT or ROLLBACK`);
     if (misuse) return Promise.reject(misuse);
     const result = db.query(sql, values).finally(() => running.delete(result));
     running.add(result);

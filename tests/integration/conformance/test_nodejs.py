@@ -115,27 +115,54 @@ async def test_the_example_passes_every_rule(example, dsn, database):
 TAKE = "db.query('UPDATE stock SET available = available - 10')"
 
 
+async def run_work(example, dsn, work):
+    """The statuses of a step and of a prepare, with `work` as the body of the example's function."""
+    logic = example / "stock.mjs"
+    original = logic.read_text()
+    logic.write_text(original.replace("function work(", f"function work(db) {{ {work} }}\nasync function unused("))
+    statuses = []
+    try:
+        async with participant(example, dsn) as (url, _), Caller() as caller:
+            for call in ("do", "prepare", "abort"):
+                body = {"gid": "shop-1-1", "branch": "step" if call == "do" else "branch", "epoch": 1, "payload": None}
+                statuses.append((await caller.once("POST", f"{url}/{call}", body=body, within_s=60)).status)
+    finally:
+        logic.write_text(original)
+    assert statuses.pop() == 200, "the participant is still running, and leaves nothing prepared"
+    return statuses
+
+
 @pytest.mark.parametrize(
     "work",
     [
         f"await db.query('BEGIN'); await {TAKE}; await db.query('COMMIT');",
+        f"await {TAKE}; await db.query('-- save\\nCOMMIT');",
+        f"await {TAKE}; await db.query({{ text: '/* app */ COMMIT' }});",
         f"await {TAKE}; await db.query('ROLLBACK').catch(() => {{}});",
-        f"{TAKE}.catch(() => {{}});",
+        f"{TAKE};",
+        f"[1, 2].forEach(async () => {{ await {TAKE}; await {TAKE}; }});",
+        "await new Promise((done) => db.query('SELECT 1', [], done));",
     ],
-    ids=["its own transaction", "a caught rollback", "no await"],
+    ids=["own transaction", "line comment", "block comment", "caught rollback", "no await", "forEach", "callback"],
 )
 async def test_work_that_leaves_its_transaction_fails(example, dsn, database, work):
-    logic = example / "stock.mjs"
-    original = logic.read_text()
-    logic.write_text(original.replace("function work(", f"function work(db) {{ {work} }}\nasync function unused("))
-    try:
-        async with participant(example, dsn) as (url, _), Caller() as caller:
-            for call in ("do", "prepare"):
-                body = {"gid": "shop-1-1", "branch": call, "epoch": 1, "payload": None}
-                assert (await caller.once("POST", f"{url}/{call}", body=body, within_s=60)).status == 503
-    finally:
-        logic.write_text(original)
+    assert await run_work(example, dsn, work) == [503, 503]
     assert await database.fetchval("SELECT min(available) FROM stock") == 1000
+
+
+async def test_sql_that_only_resembles_transaction_control_is_accepted(example, dsn, database):
+    statements = [
+        "DO $$ BEGIN IF true THEN UPDATE stock SET available = available - 10; END IF; END $$",
+        "DO $body$ BEGIN NULL; END $body$",
+        r"SELECT 'paid; start shipping', E'it\'s; end' AS " + '"; commit"',
+        "-- lock the row; commit releases it\nSELECT 1",
+        "SAVEPOINT a; ROLLBACK TO a; ROLLBACK WORK TO SAVEPOINT a",
+    ]
+    assert await run_work(example, dsn, f"for (const sql of {json.dumps(statements)}) await db.query(sql);") == [
+        200,
+        200,
+    ]
+    assert await database.fetchval("SELECT min(available) FROM stock") == 990
 
 
 async def test_a_compensation_that_changes_nothing_is_retried(example, dsn, database):
