@@ -82,6 +82,7 @@ def test_the_club_buys_as_the_page_says(tmp_path: Path) -> None:
                 return dates[0] if dates else None
 
             assert abs(wait_until(until, "it waits") - opens) < timedelta(minutes=1)
+            assert "order-4 was already submitted" in reader.run("python buy.py order-4 tea 2", status=1)
         # The delay runs in parallel with the first step, which may not have committed yet.
         wait_until(lambda: len(club("SELECT state FROM purchase")) == 4, "the last purchase has begun")
         states = [state for (state,) in club("SELECT state FROM purchase ORDER BY rowid")]

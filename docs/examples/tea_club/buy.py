@@ -7,7 +7,7 @@ from club import approve, begin, mail
 from shares import NODES
 
 from outlast import Saga, SyncClient
-from outlast.coordinator.client import Step
+from outlast.coordinator.client import KeyReused, Step
 
 OPENS = datetime(2026, 1, 31, 12, tzinfo=UTC)
 
@@ -22,5 +22,9 @@ plan.step("shares", {"shares": bill.shares}, after=ready)
 plan.step("inventory", {"op": "reserve", "sku": sku, "quantity": quantity})
 letter = plan.retry(mail.call(name="bob"), name="mail")
 with SyncClient(NODES) as client:
-    txn = client.submit(plan, key=order, wait="ended")  # running the same order again buys nothing more
+    try:
+        txn = client.submit(plan, key=order, wait="ended")  # running the same order again buys nothing more
+    except KeyReused:  # the plan differs from the first one, if only in the length of its delay
+        print(f"{order} was already submitted. See: outlast tx show {order}")
+        sys.exit(1)
     print(txn.reason or txn.result(letter))
