@@ -11,7 +11,7 @@ from ..prepared.database import Misconfigured
 from ..prepared.settings import PreparedSettings
 from .connection import PostgresConnection
 from .dial import POOLER, Server
-from .dialect import TABLES, creates
+from .dialect import TABLES, creates, primary_key
 from .names import identifier
 from .timelines import Survey
 
@@ -242,17 +242,20 @@ async def create_tables(connection: PostgresConnection, schema: str, *names: str
 
 
 async def _report_missing_keys(connection: PostgresConnection, schema: str, tables: Iterable[str]) -> None:
-    """Logs an alarm for tables without a unique index, which Outlast relies on to detect repeated requests."""
+    """Logs an alarm for tables without a primary key, which Outlast relies on to detect repeated requests."""
     keyless = await connection.rows(
         "SELECT relname FROM pg_class AS c WHERE relnamespace = to_regnamespace(%s) AND relname = ANY(%s)"
-        " AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisunique AND indisvalid) ORDER BY 1",
+        " AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary) ORDER BY 1",
         (identifier(schema), list(tables)),
     )
     for (name,) in keyless:
         _log.error(
             "ALARM: the table %s has no primary key, so work may take effect twice. A restore or migration may have "
-            "been interrupted. Repeat it, or add the keys from postgresql-tables.sql (see `outlast help POSTGRESQL`)",
+            "been interrupted. Run that restore or migration again, or run: ALTER TABLE %s.%s ADD PRIMARY KEY (%s)",
             name,
+            identifier(schema),
+            name,
+            primary_key(name),
         )
 
 

@@ -1,5 +1,6 @@
 """The definitions of Outlast's tables in PostgreSQL, and the SQL fragments that are specific to PostgreSQL."""
 
+import re
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
@@ -58,6 +59,12 @@ TABLES: Final[Mapping[str, str]] = {
 def creates(schema: str, table: str) -> str:
     """The statement that creates one of the tables, where it is missing."""
     return f"CREATE TABLE IF NOT EXISTS {identifier(schema)}.{table}({TABLES[table]})"
+
+
+def primary_key(table: str) -> str:
+    """The columns of a table's primary key, separated by commas."""
+    composite = re.search(r"PRIMARY KEY \((.+?)\)", TABLES[table])
+    return composite[1] if composite else TABLES[table].split()[0]  # a single key column always comes first
 
 
 def dialect(schema: str) -> Dialect:

@@ -705,10 +705,18 @@ async def test_a_table_that_has_lost_its_primary_key_raises_an_alarm(dsn, caplog
     await start()
     assert "has no primary key" not in caplog.text
     restore = await asyncpg.connect(dsn)
-    await restore.execute("ALTER TABLE outlast_step DROP CONSTRAINT outlast_step_pkey")
-    await restore.close()
-    await start()
-    assert "ALARM: the table outlast_step has no primary key" in caplog.text
+    keys = "SELECT conname, pg_get_constraintdef(oid) FROM pg_constraint WHERE conname ~ '^outlast_.*_pkey' ORDER BY 1"
+    try:
+        before = await restore.fetch(keys)
+        for name, _ in before:
+            await restore.execute(f"ALTER TABLE {name.removesuffix('_pkey')} DROP CONSTRAINT {name}")
+        await start()
+        assert "ALARM: the table outlast_step has no primary key" in caplog.text
+        for repair in {line.partition(", or run: ")[2] for line in caplog.messages if "no primary key" in line}:
+            await restore.execute(repair)
+        assert await restore.fetch(keys) == before
+    finally:
+        await restore.close()
 
 
 async def test_connection_errors_do_not_reveal_the_password(dsn):
