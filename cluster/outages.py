@@ -3,6 +3,7 @@
 Both become stuck, but only the first may need to be given up. The second succeeds once the outage is over.
 """
 
+import builtins
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -42,4 +43,10 @@ def is_outage(wait: Mapping[str, Any]) -> bool:
     # Steps may be slow, so the leader does not count a participant as down when their requests time out.
     is_silent = trouble.startswith((NO_ANSWER, STILL_WORKING))
     is_temporary = trouble.partition(":")[0] in _TEMPORARY or cause_of(trouble) is not None
-    return bool(wait.get("down_since")) or is_silent or is_temporary
+    return bool(wait.get("down_since")) or is_silent or is_temporary or _is_os_error(wait.get("exception") or "")
+
+
+def _is_os_error(name: str) -> bool:
+    """Whether an exception is `OSError` or a built-in subclass. On SQLite, these have no reason of their own."""
+    kind = getattr(builtins, name, None)
+    return isinstance(kind, type) and issubclass(kind, OSError)

@@ -313,8 +313,8 @@ def judge(
                     where=facts.where,
                     what=f"connection {connection} has been waiting for a metadata lock for {lasting(age_s)}: {query}",
                     todo=f"end the prepared branch that uses the table; {facts.flavor.name} does not report which "
-                    "branch that is. If this statement is blocking the participant too, cancel it instead, so that the "
-                    f"participant can end the branch: KILL QUERY {connection};",
+                    "branch that is. If the participant is running but cannot end the branch, cancel the waiting "
+                    f"statement: KILL QUERY {connection};",
                     since=since_now(age_s),
                     about=(str(connection),),
                 )

@@ -76,7 +76,7 @@ def give_up(arguments: argparse.Namespace) -> int:
         count = sum(len(event_keys_of(txn)) for txn in events.values())
         are, them = ("event is", "it") if count == 1 else ("events are", "them")
         found = f"{count} {are} stuck: {some(map(_described, events.values()))}"
-        found += f"\nLast errors: {some(_errors(events), separator='; ')}"
+        found += f"\nLast errors: {'; '.join(_errors(events))}"
         question = f"Give {them} up? Outlast will not deliver {them} again, and will discard the data."
         if (why := objection(found, question)) is not None:
             return complain(f"nothing was given up{why}", FAILED)

@@ -418,6 +418,8 @@ def test_every_documented_retryable_reason_counts_as_an_outage():
 
 def test_a_timeout_that_the_handler_raises_itself_may_be_an_outage_too():
     assert is_outage({"trouble": "too_slow", "down_since": None, "exception": "TimeoutError"})
+    for exception, expected in {"OSError": True, "ConnectionRefusedError": True, "KeyError": False}.items():
+        assert is_outage({"trouble": "operation_failed", "down_since": None, "exception": exception}) is expected
 
 
 def test_the_advice_for_a_lost_record_puts_a_backup_before_a_manual_repair():
