@@ -129,7 +129,10 @@ async function confined(db, logic, ...args) {
   let returned = false;
   let misuse;
   const query = (sql, values, callback) => {
-    if (callback || typeof values === "function") throw new Error(`${logic.name} passed a callback; use await instead`);
+    if (callback || typeof values === "function") {
+      misuse ??= new Error(`${logic.name} passed a callback; use await instead`);
+      throw misuse; // code that passes a callback would not see a rejected promise
+    }
     if (returned) misuse ??= new Error(`${logic.name} ran a query after it had returned`);
     if (controlsTransaction(sql.text ?? sql)) misuse ??= new Error(`${logic.name} ran BEGIN, COMMIT or ROLLBACK`);
     if (misuse) return Promise.reject(misuse);

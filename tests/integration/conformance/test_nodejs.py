@@ -142,8 +142,18 @@ async def run_work(example, dsn, work):
         f"{TAKE};",
         f"[1, 2].forEach(async () => {{ await {TAKE}; await {TAKE}; }});",
         "await new Promise((done) => db.query('SELECT 1', [], done));",
+        f"await {TAKE}; await new Promise((done) => db.query('SELECT 1', [], done)).catch(() => {{}});",
     ],
-    ids=["own transaction", "line comment", "block comment", "caught rollback", "no await", "forEach", "callback"],
+    ids=[
+        "own transaction",
+        "line comment",
+        "block comment",
+        "caught rollback",
+        "no await",
+        "forEach",
+        "callback",
+        "caught callback",
+    ],
 )
 async def test_work_that_leaves_its_transaction_fails(example, dsn, database, work):
     assert await run_work(example, dsn, work) == [503, 503]
