@@ -129,7 +129,8 @@ def _caller(name: str, table: Mapping[str, object]) -> Caller:
     )
     require(name != CLUSTER_CALLER, f"the name {CLUSTER_CALLER} is reserved for the tokens in token_file")
     for setting, value in table.items():
-        require(not isinstance(value, dict), f'put a name with a dot in quotes, as in ["{name}.{setting}"]')
+        if isinstance(value, dict):
+            raise ConfigError(f'put a name with a dot in quotes, as in ["{_dotted(f"{name}.{setting}", value)}"]')
         require(setting in _SETTINGS, f"[{name}] has no setting {setting!r}; valid settings are {', '.join(_SETTINGS)}")
     require(table.get("role") in list(Role), f"the role of [{name}] must be one of {', '.join(Role)}")
     role = Role(str(table["role"]))
@@ -145,6 +146,14 @@ def _caller(name: str, table: Mapping[str, object]) -> Caller:
         if (fault := fault_of(participant)) is not None:
             raise ConfigError(f"a participant of [{name}] cannot be called {fault}")
     return Caller(name, role, frozenset(participants))
+
+
+def _dotted(name: str, table: Mapping[str, object]) -> str:
+    """Reassembles an unquoted name such as `web.example.com`, which TOML reads as nested tables."""
+    for part, value in table.items():
+        if isinstance(value, dict):
+            return _dotted(f"{name}.{part}", value)
+    return name
 
 
 def _strings(name: str, setting: str, value: object) -> list[str]:

@@ -34,6 +34,7 @@ def test_a_participant_is_limited_to_its_own_name_by_default() -> None:
         ('[token]\nrole = "reader"', "reserved"),
         ('["(signed link)"]\nrole = "reader"', "is not a valid caller name"),
         ('[web.example]\nrole = "client"', "in quotes"),
+        ('[web.example.com]\nrole = "client"', '"web.example.com"'),
         (f'{CLIENT}participant = ["stock"]', "no setting 'participant'"),
         (f'{CLIENT}participants = "stock"', "list of strings"),
         (f"{CLIENT}participants = []", "is empty"),
