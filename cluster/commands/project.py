@@ -44,6 +44,7 @@ from outlast.participants.sqlite import SqliteBranch
 stock = Operations("stock")
 accounts = Operations("accounts")
 
+# These scripts run when a database is new. Later starts add missing tables, but no columns or rows.
 STOCK_SCHEMA = """
 CREATE TABLE stock(sku TEXT PRIMARY KEY NOT NULL, available INTEGER NOT NULL);
 INSERT INTO stock VALUES ('tea', 1000);
@@ -56,6 +57,8 @@ INSERT INTO accounts VALUES ('ann', 100000);
 
 @stock.operation
 def reserve(branch: SqliteBranch, sku: str, quantity: int) -> None:
+    if quantity <= 0:
+        raise Refuse("invalid_quantity")
     found = branch.one("SELECT available FROM stock WHERE sku = ?", (sku,))
     if found is None or found[0] < quantity:
         raise Refuse("out_of_stock")  # votes no, so no database is changed
@@ -69,6 +72,8 @@ def release(branch: SqliteBranch, done: None, sku: str, quantity: int) -> None:
 
 @accounts.operation
 def charge(branch: SqliteBranch, name: str, cents: int) -> None:
+    if cents < 0:
+        raise Refuse("invalid_amount")
     found = branch.one("SELECT cents FROM accounts WHERE name = ?", (name,))
     if found is None or found[0] < cents:
         raise Refuse("insufficient_funds")
@@ -166,6 +171,10 @@ class Operations(unittest.TestCase):
         self.assertFalse(buy(self.client, "tea", 1000, 10_000_000), "Ann is not that rich")
         self.assertTrue(buy(self.client, "tea", 1000, 450), "all tea is still there")
         self.assertFalse(buy(self.client, "tea", 1, 450), "it is sold out")
+
+    def test_negative_amounts_are_refused(self) -> None:
+        self.assertFalse(buy(self.client, "tea", -1, 450))
+        self.assertFalse(buy(self.client, "tea", 1, -450))
 
     def test_unpaid_tea_is_released_after_a_day(self) -> None:
         saga = Saga(retry_errors=True)

@@ -32,7 +32,7 @@ def test_the_page_leads_from_startproject_to_tests_that_pass_in_parallel(tmp_pat
                     file.write(text)
             else:
                 outputs = [reader.run(command) for command in text.splitlines()]
-    assert re.search(r"= 5 passed in", outputs[-1]), outputs[-1]
+    assert re.search(r"= 6 passed in", outputs[-1]), outputs[-1]
 
 
 def test_the_page_shows_the_files_of_the_example():

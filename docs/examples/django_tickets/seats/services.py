@@ -16,9 +16,11 @@ def book(branch, order: str, show: str, count: int) -> int:
 
 
 @book.undo  # the compensation; `done` is the result of `book`
-def unbook(branch, done: int, show: str, count: int) -> None:
-    Booking.objects.filter(pk=done).delete()
-    Show.objects.filter(name=show).update(free_seats=F("free_seats") + count)
+def unbook(branch, done: int) -> None:
+    # This can run days later, after someone has renamed the show, or changed or cancelled the booking.
+    if booking := Booking.objects.select_for_update().filter(pk=done).first():
+        Show.objects.filter(pk=booking.show_id).update(free_seats=F("free_seats") + booking.count)
+        booking.delete()
 
 
 @seats.on("order.paid")

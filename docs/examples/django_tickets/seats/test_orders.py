@@ -45,6 +45,19 @@ def test_a_group_order_waits_for_a_manager(outlast_cluster, client, admin_client
     assert not Approval.objects.exists()
 
 
+def test_a_group_order_that_cannot_be_paid_is_reported(outlast_cluster, client, admin_client):
+    order(client, 20)
+    outlast_cluster.settle()
+    Account.objects.update(cents=0)
+    Show.objects.update(name="Hamlet")  # the compensation must still find the show
+
+    approve = {"action": "approve", "_selected_action": Approval.objects.get().pk}
+    assert "insufficient_funds" in admin_client.post("/admin/billing/approval/", approve, follow=True).text
+    assert order(client, 20).status_code == 409
+    outlast_cluster.settle()
+    assert state() == (100, 0, 0)
+
+
 def test_the_compensation_leaves_nothing_behind():
     other = book.call(order="b1", show="hamlet", count=3)
     rehearse(book.call(order="a1", show="hamlet", count=2), meanwhile=[other])

@@ -36,7 +36,7 @@ def place_order(request):
             return JsonResponse({"error": "busy: repeat the request"}, status=503)
         return JsonResponse({"error": error.reason}, status=409)
     except KeyReused:
-        return JsonResponse({"error": "this order number was already used for a different order"}, status=422)
+        return JsonResponse({"error": "an earlier request used this order number: check that order"}, status=422)
     except OutcomeUnknown:
         return JsonResponse({"error": "the outcome is not known yet: repeat the request"}, status=503)
 
@@ -47,7 +47,7 @@ def buy(order, show, account, count):
         book.call(order=order, show=show, count=count),
         charge.call(order=order, account=account, cents=count * PRICE_CENTS),
     ]
-    txn = client.submit(calls, key=f"order-{order}", tries=5, wait="ended", or_raise=True)
+    txn = client.submit(calls, key=f"order-{order}", tries=20, wait="ended", or_raise=True)
     return JsonResponse({"gid": txn.gid})
 
 
@@ -58,4 +58,5 @@ def buy_for_group(order, show, account, count):
     saga.step(ask.call(question=f"A discount on {count} seats?"), name="approval", timeout_s=2 * DAY_S)
     saga.pivot(charge.call(order=order, account=account, cents=count * GROUP_PRICE_CENTS))
     txn = client.submit(saga, key=f"order-{order}", timeout_s=3 * DAY_S, wait="none")
+    txn.raise_for_abort()  # a repeated request can find an order that has failed
     return JsonResponse({"gid": txn.gid}, status=202)
