@@ -40,8 +40,9 @@ class Conflicts:
         _log.error(
             "ALARM: event %s (topic %s, key %s) is not being delivered to %s, and blocks its key: %s. If that saga is "
             "a stuck batch, start the subscriber that received the batch, or give the batch up. If the saga has ended, "
-            "the event reuses an id. If the saga is waiting for this service's former name, point that name at this "
-            "service with `outlast participants move`. See `outlast help EVENTS`",
+            "check whether the subscriber has handled this event: either the event reuses an id, or it was delivered "
+            "under this service's former name and a restore has brought it back. If the saga is waiting for the former "
+            "name, point that name at this service with `outlast participants move`. See `outlast help EVENTS`",
             event.id,
             event.topic,
             event.key,

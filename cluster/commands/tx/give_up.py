@@ -30,7 +30,7 @@ _RESULTS: Final = {
 }
 
 _MORE_MAY_WAIT: Final = (
-    "more matching events may be queued behind these in the publisher's outbox. They were not given up, and are "
+    "more matching events may be queued behind these in the publisher's database. They were not given up, and are "
     "delivered next; if they get stuck too, run this command again"
 )
 
