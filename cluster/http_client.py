@@ -31,7 +31,7 @@ from outlast.coordinator.reading.addresses import (
     why_unanswered,
 )
 from outlast.coordinator.reading.json_text import MAX_NESTING, json_bytes, json_value, nested_too_deeply
-from outlast.coordinator.serving.tls import presented_certificate
+from outlast.coordinator.serving.tls import presented_chain
 
 MAX_ANSWER_BYTES: Final = 16 << 20
 """The largest response that is read. A page of a thousand transactions is much smaller."""
@@ -353,7 +353,7 @@ async def _speaks_tls(url: str) -> bool:
     """Whether a TLS handshake succeeds at `url`. No request is sent, so the server need not be verified."""
     parts = urlsplit(url)
     try:
-        await presented_certificate(parts.hostname or "", parts.port or 80, within_s=_PROBE_S, verify=None)
+        await presented_chain(parts.hostname or "", parts.port or 80, within_s=_PROBE_S, verify=None)
     except OSError:
         return False
     return True
@@ -361,7 +361,10 @@ async def _speaks_tls(url: str) -> bool:
 
 def _certificate_advice(verify_code: int | None) -> str:
     if verify_code == _EXPIRED:
-        return "replace the expired certificate, and send the server SIGHUP (`outlast help SECURITY`)"
+        return (
+            "replace the expired certificate, and send the server SIGHUP. If the server's certificates are valid, "
+            "check for an expired CA in the file that you gave with --ca or --participant-ca (`outlast help SECURITY`)"
+        )
     if verify_code in BAD_EXTENSIONS:
         return f'{STRICT_CHECKS}. See "Requirements for certificates" in `outlast help SECURITY`'
     return (

@@ -36,7 +36,9 @@ from .serving.tls import (
     certificates_in,
     empty_context,
     handshake_error,
+    last_issuing_authority,
     require_replaceable,
+    warn_of_authority,
     warn_of_end,
     warn_of_intermediates,
 )
@@ -222,6 +224,8 @@ def _check_authority(path: Path, what: str, now: datetime) -> None:
     # During a CA rotation the file holds several certificates, and only one has to be valid.
     newest = max(certificates, key=lambda each: each.not_valid_after_utc)
     check_dates(newest, path, what, now)
+    if (issuing := last_issuing_authority(certificates)) is not newest:
+        warn_of_authority(issuing, path, what, now)
 
 
 # ------------------------------------------------------------------------------------------------ contexts
@@ -461,12 +465,13 @@ def _presented(config: NodeConfig) -> dict[str, x509.Certificate]:
 
 
 def _expiry(config: NodeConfig) -> dict[str, float]:
-    """When each file stops working: a chain with its first certificate to expire, and CAs with their last."""
+    """When each file stops working, as a Unix timestamp. A chain does so with its first certificate to expire."""
     found = {}
     for setting, path in _files(config).items():
-        ends = [each.not_valid_after_utc.timestamp() for each in read_certificates(path, setting)]
-        found[setting] = max(ends) if setting.endswith("ca") else min(ends)
-    # A long-lived root in the same file must not hide the expiry of the intermediate on which the node depends.
+        certificates = read_certificates(path, setting)
+        needed = [last_issuing_authority(certificates)] if setting.endswith("ca") else certificates
+        found[setting] = min(each.not_valid_after_utc.timestamp() for each in needed)
+    # Here the node knows on which intermediate it depends, so no other CA in the file may hide its expiry.
     authorities, presented = _authorities(config), _presented(config)
     for setting, own in (("tls.ca", "tls.certificate"), ("tls.api_ca", "tls.api_certificate")):
         leaf = [presented[own]] if own in presented else []

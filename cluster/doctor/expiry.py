@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from cryptography import x509
 
 from outlast.coordinator.reading.certificate_errors import UNREADABLE
-from outlast.coordinator.serving.tls import presented_certificate
+from outlast.coordinator.serving.tls import presented_chain
 
 from ..http_client import Caller, Unreachable
 from .findings import Finding, Severity, date, finding
@@ -27,6 +27,7 @@ _SAMPLE: Final = re.compile(
     rb'^outlast_certificate_expiry_timestamp_seconds\{setting="([a-z_.]+)"\} (\d+(?:\.\d+)?(?:e\+\d\d)?)$', re.MULTILINE
 )
 _SERVED: Final = "its certificate"
+_IN_CHAIN: Final = "in its certificate chain"
 
 
 class Expiry(NamedTuple):
@@ -65,23 +66,37 @@ async def _of_node(caller: Caller, where: str, url: str) -> list[Expiry]:
         Expiry(where, f"the certificate in {setting.decode()}", float(at))
         for setting, at in _SAMPLE.findall(b"".join(parts))
     ]
+    leaf, *authorities = served
+    # The metric of a chain does not say which certificate expires, so prefer the handshake's entry, which names the CA.
+    dates = {each.at for each in authorities} - {leaf.at}
+    loaded = [each for each in loaded if each.what.endswith("ca") or each.at not in dates]
     for index, each in enumerate(loaded):
-        if each.at == served[0].at:
-            loaded[index] = each._replace(issuer=served[0].issuer)
-            return loaded
+        if each.at == leaf.at:
+            loaded[index] = each._replace(issuer=leaf.issuer)
+            return loaded + authorities
     return served + loaded
 
 
 async def _served(where: str, url: str) -> list[Expiry]:
-    """The expiry of the certificate that the server at `url` presents, or nothing."""
+    """The expiry of the certificate that the server at `url` presents, followed by those of its CAs; or nothing."""
     try:
         parts = urlsplit(url)
         if parts.scheme != "https":
             return []
         # An expired certificate must be seen too, so it is not verified.
-        der = await presented_certificate(parts.hostname or "", parts.port or 443, within_s=_PATIENCE_S, verify=None)
-        certificate = x509.load_der_x509_certificate(der)
-        return [Expiry(where, _SERVED, certificate.not_valid_after_utc.timestamp(), _issuer_of(certificate))]
+        chain = await presented_chain(parts.hostname or "", parts.port or 443, within_s=_PATIENCE_S, verify=None)
+        certificate, *authorities = map(x509.load_der_x509_certificate, chain)
+        return [
+            Expiry(where, _SERVED, certificate.not_valid_after_utc.timestamp(), _issuer_of(certificate)),
+            *(
+                Expiry(
+                    where,
+                    f"the CA {each.subject.rfc4514_string()!r} {_IN_CHAIN}",
+                    each.not_valid_after_utc.timestamp(),
+                )
+                for each in authorities
+            ),
+        ]
     except (OSError, *UNREADABLE):
         return []
 
@@ -105,7 +120,16 @@ def judge(expiries: Sequence[Expiry], now: float) -> Iterable[Finding]:
                 Severity.CRITICAL if at - now < CRITICAL_S else Severity.WARNING,
                 "certificate_expiring",
                 f"{what} {'expires' if at > now else 'expired'} at {date(at)}; new connections fail after that",
-                'replace the CA on all nodes, participants and clients ("The CA" in `outlast help SECURITY`)'
-                if what.endswith("ca")
-                else "replace the certificate, and send the process SIGHUP (`outlast help SECURITY`)",
+                _remedy(what),
             )
+
+
+def _remedy(what: str) -> str:
+    if what.endswith("ca"):
+        return (
+            'replace the CA on all nodes, participants and clients ("The CA" or "Renew an intermediate CA" in '
+            "`outlast help SECURITY`)"
+        )
+    if what.endswith(_IN_CHAIN):
+        return 'renew that CA, and update the certificate file ("Renew an intermediate CA" in `outlast help SECURITY`)'
+    return "replace the certificate, and send the process SIGHUP (`outlast help SECURITY`)"

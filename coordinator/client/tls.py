@@ -29,7 +29,7 @@ def context_of(ca: File, certificate: File, key: File) -> ssl.SSLContext:
         )
 
         said = why_refused(files[0]) or why_refused(*files[-2:]) or f"{', '.join(map(str, files))}: {error}"
-        raise ssl.SSLError(said) from error
+        raise ssl.SSLError(error.errno, said) from error
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA may be an intermediate
     return context
 

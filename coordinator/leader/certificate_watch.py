@@ -16,7 +16,7 @@ from typing import Final
 from outlast.cluster.replication.log import ReplicatedLog
 
 from ..config import split_address
-from ..serving.tls import presented_certificate
+from ..serving.tls import presented_chain
 from ..tls import Tls
 
 _log = logging.getLogger(__name__)
@@ -89,7 +89,7 @@ class CertificateWatch:
     async def _has_valid_certificate(self, node: str) -> bool:
         host, port = split_address(self._tls.config.peer(node).api, "api")
         try:
-            await presented_certificate(host, port, within_s=_HANDSHAKE_S, verify=self._tls.api_client)
+            await presented_chain(host, port, within_s=_HANDSHAKE_S, verify=self._tls.api_client)
         except OSError as error:  # includes TimeoutError and ssl.SSLError
             _log.debug("%s cannot take over: %r", node, error)
             return False

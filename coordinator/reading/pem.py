@@ -49,8 +49,8 @@ def why_refused(certificate: Path, key: Path | None = None) -> str | None:
                 )
         if key is not None and _begins_with_others(certificate.read_bytes(), key.read_bytes()):
             return (
-                f"{certificate} begins with another certificate: the one for {key} must come first, and those of its "
-                "CAs after it"
+                f"{certificate} begins with another certificate: the one for {key} must come first, followed by the "
+                "certificates of any intermediate CAs"
             )
     except OSError, TypeError, ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         pass  # a different problem, which the caller already reports

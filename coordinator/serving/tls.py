@@ -53,16 +53,35 @@ def warn_of_intermediates(chain: Sequence[x509.Certificate], path: Path, what: s
     An expired one is not an error, because a peer may trust a renewed certificate of the same CA.
     """
     for authority in chain[1:]:
-        ends = authority.not_valid_after_utc
-        if ends - now < _EXPIRES_SOON:
-            _log.warning(
-                "%s: the certificate of the CA %r in %s %s on %s UTC; replace it with that CA's current certificate",
-                what,
-                authority.subject.rfc4514_string(),
-                path,
-                "expires" if ends > now else "expired",
-                f"{ends:%Y-%m-%d %H:%M}",
-            )
+        warn_of_authority(authority, path, what, now)
+
+
+def warn_of_authority(authority: x509.Certificate, path: Path, what: str, now: datetime) -> None:
+    """Warn if a CA's certificate has expired or expires soon."""
+    ends = authority.not_valid_after_utc
+    if ends - now < _EXPIRES_SOON:
+        _log.warning(
+            "%s: the certificate of the CA %r in %s %s on %s UTC; replace it with that CA's current certificate",
+            what,
+            authority.subject.rfc4514_string(),
+            path,
+            "expires" if ends > now else "expired",
+            f"{ends:%Y-%m-%d %H:%M}",
+        )
+
+
+def last_issuing_authority(authorities: Sequence[x509.Certificate]) -> x509.Certificate:
+    """The certificate that determines when a file of CAs expires.
+
+    During a rotation, the file holds several CAs, and only one has to be valid. A root does not count if its
+    intermediate is in the file, because OpenSSL uses that intermediate even after it has expired.
+    """
+    try:
+        parents = {each.issuer for each in authorities if each.issuer != each.subject}
+        issuing = [each for each in authorities if each.subject not in parents]
+    except UNREADABLE:
+        issuing = []  # OpenSSL, which verifies the connections, may still be able to read the names
+    return max(issuing or authorities, key=lambda each: each.not_valid_after_utc)
 
 
 def certified_name(transport: asyncio.BaseTransport | None) -> str:
@@ -84,8 +103,8 @@ def certified_name(transport: asyncio.BaseTransport | None) -> str:
     return str(common[0]) if len(common) == 1 and common[0] else "(no common name)"
 
 
-async def presented_certificate(host: str, port: int, *, within_s: float, verify: ssl.SSLContext | None) -> bytes:
-    """Perform a TLS handshake, and return the server's certificate in DER form. Raises `OSError`.
+async def presented_chain(host: str, port: int, *, within_s: float, verify: ssl.SSLContext | None) -> list[bytes]:
+    """Perform a TLS handshake, and return the server's certificate and its CAs in DER form. Raises `OSError`.
 
     verify: the client context to use. None accepts any certificate, which is safe because nothing is sent.
     """
@@ -96,10 +115,10 @@ async def presented_certificate(host: str, port: int, *, within_s: float, verify
     async with asyncio.timeout(within_s):
         transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, host, port, ssl=context)
     try:
-        certificate: bytes = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        chain: list[bytes] = transport.get_extra_info("ssl_object").get_unverified_chain()
     finally:
         transport.abort()
-    return certificate
+    return chain
 
 
 def empty_context() -> ssl.SSLContext:

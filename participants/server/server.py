@@ -60,7 +60,7 @@ from .on_aiohttp import routes
 from .problems import Problem
 from .reload_signal import ReloadSignal
 from .routes import ServedManager
-from .tls import coordinator_context, expiry, is_node, reload, server_context
+from .tls import authority_expiry, coordinator_context, expiry, is_node, reload, server_context
 
 _log = logging.getLogger(__name__)
 
@@ -83,6 +83,8 @@ class Participant(ServedManager):
         self._tls = server_context(self._settings)
         self._expiry.update(expiry(self._settings))
         trusted = coordinator_context(self._settings)
+        # Only a restart loads this file again, so `reload` must not update its date.
+        self._expiry.update(authority_expiry(self._settings.coordinator_ca, "coordinator_ca"))
         found = await self.open()
         app = web.Application(client_max_size=self._settings.body_limit_bytes)
         app.add_routes(routes(lambda: self, self._settings))

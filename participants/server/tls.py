@@ -1,6 +1,7 @@
 """Checks the certificates of a participant's server before it listens, and makes its TLS contexts."""
 
 import asyncio
+import logging
 import ssl
 from datetime import UTC, datetime
 from pathlib import Path
@@ -15,12 +16,16 @@ from outlast.coordinator.serving.tls import (
     URN,
     certificates_in,
     empty_context,
+    last_issuing_authority,
     require_replaceable,
+    warn_of_authority,
     warn_of_end,
     warn_of_intermediates,
 )
 
 from ..settings import ServerSettings, SettingsError
+
+_log = logging.getLogger(__name__)
 
 _presented: Final[WeakKeyDictionary[ssl.SSLContext, x509.Certificate]] = WeakKeyDictionary()
 """The certificate that each context has loaded last, which the context itself cannot report."""
@@ -53,14 +58,26 @@ def coordinator_context(settings: ServerSettings) -> ssl.SSLContext | bool:
 def expiry(settings: ServerSettings) -> dict[str, float]:
     """When the server's certificate and the CAs for its callers expire, as a Unix timestamp for each setting."""
     found = {}
-    # A chain stops working with its first certificate to expire, and a file of CAs with its last.
-    for name, path, pick in (("certificate", settings.certificate, min), ("client_ca", settings.client_ca, max)):
-        if path is not None:
-            try:
-                found[name] = pick(each.not_valid_after_utc.timestamp() for each in certificates_in(path))
-            except Unusable as error:
-                raise SettingsError(f"{name}: {error}") from error
-    return found
+    if settings.certificate is not None:
+        try:
+            chain = certificates_in(settings.certificate)
+        except Unusable as error:
+            raise SettingsError(f"certificate: {error}") from error
+        found["certificate"] = min(each.not_valid_after_utc.timestamp() for each in chain)
+    return found | authority_expiry(settings.client_ca, "client_ca")
+
+
+def authority_expiry(path: Path | None, setting: str) -> dict[str, float]:
+    """When the file of CAs in `setting` expires, as an entry for `expiry`. Warns if that is soon."""
+    if path is None:
+        return {}
+    try:
+        authority = last_issuing_authority(certificates_in(path))
+    except Unusable as error:  # OpenSSL has already loaded the file, and accepts more formats
+        _log.warning("%s: the expiry date is not monitored, because %s", setting, error)
+        return {}
+    warn_of_authority(authority, path, setting, datetime.now(UTC))
+    return {setting: authority.not_valid_after_utc.timestamp()}
 
 
 def is_node(transport: asyncio.BaseTransport) -> bool:

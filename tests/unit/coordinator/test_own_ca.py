@@ -1,5 +1,6 @@
 """Certificates as a company's CA issues them: through intermediates, with RSA keys, and from web server templates."""
 
+import time
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
@@ -10,12 +11,14 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from outlast.cluster.doctor import credentials
+from outlast.cluster.doctor import credentials, expiry
 from outlast.cluster.http_client import Caller
 from outlast.coordinator.client.tls import context_of
-from outlast.coordinator.config import ConfigError, TlsFiles
+from outlast.coordinator.config import ConfigError, ParticipantFiles, TlsFiles
 from outlast.coordinator.serving.tls import handshake_error
 from outlast.coordinator.tls import Tls
+from outlast.participants.null import NullManager
+from outlast.participants.server import start
 from outlast.participants.server import tls as participant_tls
 from outlast.participants.settings import ServerSettings, SettingsError
 from tests.support.certificates import TOKEN
@@ -163,3 +166,54 @@ async def test_the_doctor_reports_a_node_that_started_with_an_unusable_certifica
         loaded = await credentials.look(caller, {"n1": config.me.url})
     (finding,) = credentials.judge([{"node": "n1", "nodes": []}], loaded, ())
     assert (finding.code, "clientAuth" in finding.what) == ("certificate_unusable", True)
+
+
+def write_authorities(path, authorities):
+    path.write_bytes(b"".join(each.certificate.public_bytes(Encoding.PEM) for each in authorities))
+    return path
+
+
+@pytest.mark.parametrize(
+    ("trusted", "decisive"),
+    [
+        ([ROOT, TEAM], TEAM),
+        ([EXPIRED, ROOT], EXPIRED),
+        ([EXPIRED, SIBLING, ROOT], SIBLING),
+        ([Issued("old", days=-1), ROOT], ROOT),
+    ],
+    ids=["intermediate", "expired intermediate", "replaced intermediate", "replaced root"],
+)
+def test_a_file_of_cas_expires_with_its_last_issuing_ca(tmp_path, caplog, trusted, decisive):
+    file = write_authorities(tmp_path / "others.pem", trusted)
+    node = Tls.load(replace(install(tmp_path, [Issued("n1", ROOT)]), participants=ParticipantFiles(ca=file)))
+    ends = decisive.certificate.not_valid_after_utc.timestamp()
+    assert node.expiry["participants.ca"] == ends
+    assert participant_tls.authority_expiry(file, "client_ca") == {"client_ca": ends}
+    assert caplog.text.count("the CA 'CN=expired'") == (2 if decisive is EXPIRED else 0)
+
+
+async def test_a_participant_reports_the_ca_that_it_has_loaded_for_the_nodes(tmp_path):
+    files = install(tmp_path, [Issued("n1", TEAM), TEAM], [TEAM]).tls
+    settings = ServerSettings(certificate=files.certificate, key=files.key, coordinator_ca=files.ca)
+    participant = await start(NullManager(), settings=settings)
+    try:
+        write_authorities(files.ca, [SIBLING])
+        participant.reload()
+        assert participant._expiry["coordinator_ca"] == TEAM.certificate.not_valid_after_utc.timestamp()
+    finally:
+        await participant.stop()
+
+
+async def test_the_doctor_names_the_expiring_intermediate_of_a_node_or_participant(tmp_path):
+    old = Issued("old", ROOT, days=5)
+    config = install(tmp_path, [Issued("n1", old), old])
+    log = Replicas(nodes=("n1", "n2")).logs["n1"]
+    stock = await start(NullManager(), settings=ServerSettings(certificate=config.tls.certificate, key=config.tls.key))
+    try:
+        async with running(config, log, ready=False), Caller(token=TOKEN, ca=config.tls.ca) as caller:
+            dates = await expiry.look(caller, {config.me.url: "n1"}, [{"name": "stock", "url": stock.url}])
+    finally:
+        await stock.stop()
+    findings = list(expiry.judge(dates, time.time()))
+    assert [each.where for each in findings] == ["node n1", "participant stock"]
+    assert all(each.what.startswith("the CA 'CN=old' in its certificate chain expires") for each in findings)
