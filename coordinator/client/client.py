@@ -91,6 +91,9 @@ _LONGEST_S: Final = 366 * 86_400
 _LONGEST_TRY_S: Final = 30.0
 """The longest long-poll request, used once the client has already been waiting for minutes."""
 
+_QUICK_ATTEMPTS: Final = 4
+"""The backoff between this many attempts is so short that a repeated call gains nothing by looking them up."""
+
 _LOOKUP_S: Final = 1.0
 """How long `submit` may look for a later attempt of an earlier call, even if its own time has run out."""
 
@@ -213,11 +216,18 @@ class Client:
             and not await self._continues(key, given_key, post_until_s, is_long=is_long)
         ):
             key, first = given_key, 1
+        may_be_replaying = may_be_repeated
         for made in range(first, tries):
             if not (txn.aborted and txn.retryable):
                 break
             again, later = key_of_try(key, made + 1), None
-            if await self._calls.may_begin_again(made, begin_until_s):
+            if may_be_replaying and made >= _QUICK_ATTEMPTS:
+                # Backing off before attempts that an earlier call has made would leave no time for a new one.
+                if await self._is_known(again, begin_until_s):
+                    with suppress(Overloaded, Unavailable):  # only a submission checks that the request is the same
+                        later = await self._begin("/v1/transactions", request, again, wait, until_s, post_until_s)
+                may_be_replaying = later is not None
+            if later is None and await self._calls.may_begin_again(made, begin_until_s):
                 await self._wait_for_cleanup(txn, begin_until_s)
                 self.retries.begun_anew += 1
                 if is_long and made + 1 == first_unsearched:
@@ -530,6 +540,14 @@ class Client:
         if "timeout_s" not in request and txn.expires_at is not None:
             until_s += (txn.expires_at - txn.started_at).total_seconds()  # the node chose the timeout
         return replace(await self._follow(txn, wait, until_s), key=key)
+
+    async def _is_known(self, key: str, until_s: float) -> bool:
+        """Whether the attempt with this key is known to exist. False does not prove that it does not."""
+        try:
+            return await self._find(key, until_s) is not None
+        except ClientError as error:
+            _log.debug("cannot look up the attempt %r, so it is submitted after the usual backoff: %s", key, error)
+            return False
 
     async def _continues(self, original: str, key: str, until_s: float, *, is_long: bool) -> bool:
         """Whether `key` belongs to the series of attempts that began with `original`, rather than to one of its own.

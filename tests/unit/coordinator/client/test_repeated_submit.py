@@ -75,6 +75,24 @@ async def test_a_repeated_call_finds_a_later_attempt_that_it_could_not_start(
     assert (again.committed, again.gid, again.key) == (True, first.gid, "order/try-3")
 
 
+async def test_a_repeated_call_does_not_repeat_the_long_backoffs_of_earlier_attempts(client, scripted, monkeypatch):
+    backoffs = []
+
+    async def record(failures, _):
+        backoffs.append(failures)
+        return True
+
+    monkeypatch.setattr(client._calls, "may_begin_again", record)
+    scripted.rule = LOCKED
+    assert (await client.submit(ORDER, key="order", tries=9)).key == "order/try-9"
+    assert backoffs == [1, 2, 3, 4, 5, 6, 7, 8]
+
+    backoffs.clear()
+    scripted.rule = honest
+    again = await client.submit(ORDER, key="order", tries=20)
+    assert (again.committed, again.key, backoffs) == (True, "order/try-10", [1, 2, 3, 9])
+
+
 async def test_an_abort_is_final_only_without_tries_left(
     client: Client, scripted: ScriptedParticipant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
