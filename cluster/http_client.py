@@ -24,6 +24,7 @@ from outlast.coordinator.config import ConfigError
 from outlast.coordinator.protocol.causes import one_line
 from outlast.coordinator.reading.addresses import (
     BAD_EXTENSIONS,
+    CERTIFICATE_EXPIRED,
     NAME_KEPT_S,
     STRICT_CHECKS,
     is_loopback,
@@ -44,8 +45,6 @@ _LEAST_TRY_S: Final = 0.1
 _PROBE_S: Final = 1.0
 """How long to wait for a TLS handshake that only tests whether the server speaks TLS."""
 
-_EXPIRED: Final = 10
-"""OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED."""
 
 _EARLIER_TRY: Final = "an earlier attempt has an unknown result and may have taken effect"
 _MAY_BE_DONE: Final = "the outcome is unknown, and the request may have taken effect"
@@ -360,7 +359,7 @@ async def _speaks_tls(url: str) -> bool:
 
 
 def _certificate_advice(verify_code: int | None) -> str:
-    if verify_code == _EXPIRED:
+    if verify_code == CERTIFICATE_EXPIRED:
         return (
             "replace the expired certificate, and send the server SIGHUP. If the server's certificates are valid, "
             "check for an expired CA in the file that you gave with --ca or --participant-ca (`outlast help SECURITY`)"

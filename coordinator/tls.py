@@ -37,6 +37,7 @@ from .serving.tls import (
     empty_context,
     handshake_error,
     last_issuing_authority,
+    needed_in_chain,
     require_replaceable,
     warn_of_authority,
     warn_of_end,
@@ -469,7 +470,7 @@ def _expiry(config: NodeConfig) -> dict[str, float]:
     found = {}
     for setting, path in _files(config).items():
         certificates = read_certificates(path, setting)
-        needed = [last_issuing_authority(certificates)] if setting.endswith("ca") else certificates
+        needed = [last_issuing_authority(certificates)] if setting.endswith("ca") else needed_in_chain(certificates)
         found[setting] = min(each.not_valid_after_utc.timestamp() for each in needed)
     # Here the node knows on which intermediate it depends, so no other CA in the file may hide its expiry.
     authorities, presented = _authorities(config), _presented(config)

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from cryptography import x509
 
 from outlast.coordinator.reading.certificate_errors import UNREADABLE
-from outlast.coordinator.serving.tls import presented_chain
+from outlast.coordinator.serving.tls import needed_in_chain, presented_chain
 
 from ..http_client import Caller, Unreachable
 from .findings import Finding, Severity, date, finding
@@ -85,7 +85,7 @@ async def _served(where: str, url: str) -> list[Expiry]:
             return []
         # An expired certificate must be seen too, so it is not verified.
         chain = await presented_chain(parts.hostname or "", parts.port or 443, within_s=_PATIENCE_S, verify=None)
-        certificate, *authorities = map(x509.load_der_x509_certificate, chain)
+        certificate, *authorities = needed_in_chain([x509.load_der_x509_certificate(der) for der in chain])
         return [
             Expiry(where, _SERVED, certificate.not_valid_after_utc.timestamp(), _issuer_of(certificate)),
             *(

@@ -26,6 +26,8 @@ _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH
 
 _UNKNOWN_ISSUER: Final = (18, 19, 20, 21)
 """OpenSSL's codes for a certificate from an untrusted CA."""
+CERTIFICATE_EXPIRED: Final = 10
+"""OpenSSL's code for an expired certificate, which may be a CA's."""
 BAD_EXTENSIONS: Final = (85, 86, 89, 92)
 """OpenSSL's codes for a missing key identifier or keyUsage, and for basicConstraints that are not critical."""
 STRICT_CHECKS: Final = "Python 3.13 and later check the extensions of a certificate and its CA strictly"
@@ -167,6 +169,8 @@ def why_unanswered(error: BaseException) -> str:
         advice = ""
         if cause.verify_code in _UNKNOWN_ISSUER:
             advice = "; specify the file of the CA that issued it, and check that the server sends any intermediate CA"
+        elif cause.verify_code == CERTIFICATE_EXPIRED:
+            advice = "; check the dates in the server's certificate chain, and in the CA file that verifies it"
         elif cause.verify_code in BAD_EXTENSIONS:
             advice = f"; {STRICT_CHECKS}"
         return f"its certificate was rejected: {cause.verify_message}{advice}"

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import ssl
+import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -11,6 +12,7 @@ from typing import Final
 
 lazy from cryptography import x509
 lazy from cryptography.hazmat.primitives.asymmetric import ec, rsa
+lazy from cryptography.utils import CryptographyDeprecationWarning
 
 from ..reading.files import Unusable
 from ..reading.pem import why_refused
@@ -31,7 +33,9 @@ _EXPIRES_SOON: Final = timedelta(days=30)
 def certificates_in(path: Path) -> list[x509.Certificate]:
     """The certificates in a PEM file, at least one. Raises `Unusable`, which names the file."""
     try:
-        return x509.load_pem_x509_certificates(path.read_bytes())
+        # The system's CA bundle contains old roots with invalid serial numbers, which the user cannot correct.
+        with warnings.catch_warnings(action="ignore", category=CryptographyDeprecationWarning):
+            return x509.load_pem_x509_certificates(path.read_bytes())
     except OSError as error:
         raise Unusable(f"{path} cannot be read: {error.strerror}") from error
     except UNREADABLE as error:
@@ -61,13 +65,26 @@ def warn_of_authority(authority: x509.Certificate, path: Path, what: str, now: d
     ends = authority.not_valid_after_utc
     if ends - now < _EXPIRES_SOON:
         _log.warning(
-            "%s: the certificate of the CA %r in %s %s on %s UTC; replace it with that CA's current certificate",
+            "%s: the certificate of the CA %r in %s %s on %s UTC; replace it with that CA's current certificate, "
+            "or remove it if it is unused",
             what,
             authority.subject.rfc4514_string(),
             path,
             "expires" if ends > now else "expired",
             f"{ends:%Y-%m-%d %H:%M}",
         )
+
+
+def needed_in_chain(chain: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+    """The certificates of a chain that must be valid: the first one, and the newest of each intermediate CA.
+
+    Peers ignore a root in the chain, because they use their own copy.
+    """
+    by_date = sorted(chain[1:], key=lambda each: each.not_valid_after_utc)
+    try:
+        return [chain[0], *{each.subject: each for each in by_date if each.issuer != each.subject}.values()]
+    except UNREADABLE:
+        return list(chain)  # OpenSSL, which verifies the connections, may still be able to read the names
 
 
 def last_issuing_authority(authorities: Sequence[x509.Certificate]) -> x509.Certificate:

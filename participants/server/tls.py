@@ -17,6 +17,7 @@ from outlast.coordinator.serving.tls import (
     certificates_in,
     empty_context,
     last_issuing_authority,
+    needed_in_chain,
     require_replaceable,
     warn_of_authority,
     warn_of_end,
@@ -63,7 +64,7 @@ def expiry(settings: ServerSettings) -> dict[str, float]:
             chain = certificates_in(settings.certificate)
         except Unusable as error:
             raise SettingsError(f"certificate: {error}") from error
-        found["certificate"] = min(each.not_valid_after_utc.timestamp() for each in chain)
+        found["certificate"] = min(each.not_valid_after_utc.timestamp() for each in needed_in_chain(chain))
     return found | authority_expiry(settings.client_ca, "client_ca")
 
 

@@ -217,3 +217,13 @@ async def test_the_doctor_names_the_expiring_intermediate_of_a_node_or_participa
     findings = list(expiry.judge(dates, time.time()))
     assert [each.where for each in findings] == ["node n1", "participant stock"]
     assert all(each.what.startswith("the CA 'CN=old' in its certificate chain expires") for each in findings)
+
+
+@pytest.mark.parametrize("unused", [Issued("root", days=-1), Issued("team", ROOT, days=-1)], ids=["root", "replaced"])
+def test_an_unused_certificate_does_not_end_a_chain(tmp_path, unused):
+    config = install(tmp_path, [Issued("n1", TEAM), unused, TEAM])
+    node, ends = Tls.load(config), TEAM.certificate.not_valid_after_utc.timestamp()
+    assert node.rejection() is None
+    assert node.expiry["tls.certificate"] == ends
+    settings = ServerSettings(certificate=config.tls.certificate, key=config.tls.key)
+    assert participant_tls.expiry(settings) == {"certificate": ends}

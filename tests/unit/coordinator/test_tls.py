@@ -573,6 +573,8 @@ async def test_a_certificate_error_is_reported_briefly(pki: Pki, what: str) -> N
         with pytest.raises(Unavailable) as caught:
             await client.cluster()
     why = "certificate has expired"
+    if what == "a date":
+        why += "; check the dates in the server's certificate chain, and in the CA file that verifies it"
     if what == "an issuer":
         why = (
             "unable to get local issuer certificate; specify the file of the CA that issued it, "
