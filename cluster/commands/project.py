@@ -67,7 +67,8 @@ def reserve(branch: SqliteBranch, sku: str, quantity: int) -> None:
 
 @reserve.undo  # the compensation, for sagas: transactions that can take days and hold no locks
 def release(branch: SqliteBranch, done: None, sku: str, quantity: int) -> None:
-    branch.execute("UPDATE stock SET available = available + ? WHERE sku = ?", (quantity, sku))
+    if not branch.one("UPDATE stock SET available = available + ? WHERE sku = ? RETURNING 1", (quantity, sku)):
+        raise LookupError(f"no stock row for {sku}")  # Outlast retries until the row exists
 
 
 @accounts.operation

@@ -384,7 +384,8 @@ def _one_of(
             f"does not report which: {', '.join(told)}; it holds {_holds(facts, holder)}{behind_it(waiters)}"
         ),
         todo="make sure that the participants' servers are running: they automatically end branches whose "
-        "transactions are decided or unknown",
+        "transactions are decided or unknown. On a replica or a former primary, no participant ends them; see "
+        '"Replicas" in `outlast help MARIADB`',
         since=since_now(holder.age_s),
         about=(*(xid.sql for xid in names), *waiters),
     )

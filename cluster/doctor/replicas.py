@@ -24,8 +24,8 @@ _RECEIVER, _APPLIER, _IN_MYSQL = "Slave_IO", "Slave_SQL", "Connect"
 
 _RISK: Final = "a failover to this replica can lose prepared and committed branches"
 _REPAIR: Final = (
-    "do not promote this replica. Fix the cause and run START REPLICA; if the error is `Unknown XID` (1397), rebuild "
-    "the replica (`outlast help MARIADB`)"
+    "do not promote this replica. Fix the cause and run START REPLICA; if the error is `Unknown XID` (1397), or says "
+    "that the source's binary log lacks changes (1236), rebuild the replica (`outlast help MARIADB`)"
 )
 
 

@@ -1,6 +1,7 @@
 from django.contrib import admin
 
 from billing.models import Approval
+from outlast.coordinator.client import Conflict
 from outlast.django import client
 
 
@@ -19,12 +20,22 @@ class ApprovalAdmin(admin.ModelAdmin):
     @admin.action(permissions=["change"])
     def approve(self, request, queryset):
         for approval in queryset:
-            client.complete(approval.gid, "approval", {"by": request.user.get_username()})
-            txn = client.get(approval.gid, wait="decided")
-            if txn.aborted:  # the charge follows the approval, and can be refused
-                self.message_user(request, f"The order {txn.gid} has failed: {txn.reason}", level="error")
+            if self.complete(request, approval, result={"by": request.user.get_username()}):
+                txn = client.get(approval.gid, wait="decided", patience_s=2)
+                if txn.aborted:  # the charge follows the approval, and can be refused
+                    self.message_user(request, f"The order {txn.gid} has failed: {txn.reason}", level="error")
+                elif not txn.committed:
+                    self.message_user(request, f"The order {txn.gid} is approved, but not paid yet", level="warning")
 
     @admin.action(permissions=["change"])
     def refuse(self, request, queryset):
         for approval in queryset:
-            client.complete(approval.gid, "approval", refused=f"refused by {request.user.get_username()}")
+            self.complete(request, approval, refused=f"refused by {request.user.get_username()}")
+
+    def complete(self, request, approval, **answer):
+        try:
+            client.complete(approval.gid, "approval", **answer)
+        except Conflict as error:  # another manager has answered, or the step has timed out
+            self.message_user(request, str(error), level="error")
+            return False
+        return True
