@@ -220,14 +220,16 @@ class Client:
         for made in range(first, tries):
             if not (txn.aborted and txn.retryable):
                 break
-            again, later = key_of_try(key, made + 1), None
+            again, later, failures = key_of_try(key, made + 1), None, made
             if may_be_replaying and made >= _QUICK_ATTEMPTS:
                 # Backing off before attempts that an earlier call has made would leave no time for a new one.
                 if await self._is_known(again, begin_until_s):
                     with suppress(Overloaded, Unavailable):  # only a submission checks that the request is the same
                         later = await self._begin("/v1/transactions", request, again, wait, until_s, post_until_s)
+                elif made > max(first, _QUICK_ATTEMPTS):
+                    failures = 1  # the last attempt was an earlier call's, and a long backoff may not fit this call
                 may_be_replaying = later is not None
-            if later is None and await self._calls.may_begin_again(made, begin_until_s):
+            if later is None and await self._calls.may_begin_again(failures, begin_until_s):
                 await self._wait_for_cleanup(txn, begin_until_s)
                 self.retries.begun_anew += 1
                 if is_long and made + 1 == first_unsearched:

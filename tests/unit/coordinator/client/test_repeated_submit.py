@@ -88,9 +88,9 @@ async def test_a_repeated_call_does_not_repeat_the_long_backoffs_of_earlier_atte
     assert backoffs == [1, 2, 3, 4, 5, 6, 7, 8]
 
     backoffs.clear()
-    scripted.rule = honest
+    scripted.rule = on("prepare", each(LOCKED, honest))
     again = await client.submit(ORDER, key="order", tries=20)
-    assert (again.committed, again.key, backoffs) == (True, "order/try-10", [1, 2, 3, 9])
+    assert (again.committed, again.key, backoffs) == (True, "order/try-11", [1, 2, 3, 1, 10])
 
 
 async def test_an_abort_is_final_only_without_tries_left(
