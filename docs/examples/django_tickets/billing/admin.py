@@ -25,7 +25,7 @@ class ApprovalAdmin(admin.ModelAdmin):
                 if txn.aborted:  # the charge follows the approval, and can be refused
                     self.message_user(request, f"The order {txn.gid} has failed: {txn.reason}", level="error")
                 elif not txn.committed:
-                    self.message_user(request, f"The order {txn.gid} is approved, but not paid yet", level="warning")
+                    self.message_user(request, f"The order {txn.gid} is approved, and still pending", level="warning")
 
     @admin.action(permissions=["change"])
     def refuse(self, request, queryset):
