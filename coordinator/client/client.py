@@ -29,8 +29,7 @@ import random
 import sys
 import uuid
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from types import TracebackType
@@ -96,6 +95,29 @@ _QUICK_ATTEMPTS: Final = 4
 
 _LOOKUP_S: Final = 1.0
 """How long `submit` may look for a later attempt of an earlier call, even if its own time has run out."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Attempts:
+    """The series of transactions that one call of `submit` may run.
+
+    key: the key from which the attempts' keys are derived.
+    first, last: the numbers of the attempt with which this call started, and of the last one that it may make.
+    first_unsearched: for a saga that may outlive its keys, the first attempt that a repeated call would not find.
+    may_be_repeated: the caller chose the key, so an earlier call may have made some of the attempts.
+    begin_until_s, post_until_s, until_s: the deadlines for backing off, for starting an attempt, and for its result.
+    """
+
+    request: Mapping[str, Any]
+    wait: Wait
+    key: str
+    first: int
+    last: int
+    first_unsearched: int | None
+    may_be_repeated: bool
+    begin_until_s: float
+    post_until_s: float
+    until_s: float
 
 
 class Client:
@@ -201,7 +223,7 @@ class Client:
             request = plain_copy(request)  # another task or thread may change a payload between the attempts
         is_saga = request.get("protocol") == _SAGA
         is_long = may_be_repeated and is_saga and first < tries and may_outlive_keys(request)
-        first_unsearched = first + MAX_SEARCHED_ATTEMPTS
+        first_unsearched = first + MAX_SEARCHED_ATTEMPTS if is_long else None
         if is_long and (retained := await self._latest_retained(key, range(first, tries + 1), patience_s)):
             given_key, first = key_of_try(key, retained), retained
         begin_until_s = self._until(patience_s)
@@ -216,44 +238,19 @@ class Client:
             and not await self._continues(key, given_key, post_until_s, is_long=is_long)
         ):
             key, first = given_key, 1
-        may_be_replaying = may_be_repeated
-        for made in range(first, tries):
-            if not (txn.aborted and txn.retryable):
-                break
-            again, later, failures = key_of_try(key, made + 1), None, made
-            if may_be_replaying and made >= _QUICK_ATTEMPTS:
-                # Backing off before attempts that an earlier call has made would leave no time for a new one.
-                if await self._is_known(again, begin_until_s):
-                    with suppress(Overloaded, Unavailable):  # only a submission checks that the request is the same
-                        later = await self._begin("/v1/transactions", request, again, wait, until_s, post_until_s)
-                elif made > max(first, _QUICK_ATTEMPTS):
-                    failures = 1  # the last attempt was an earlier call's, and a long backoff may not fit this call
-                may_be_replaying = later is not None
-            if later is None and await self._calls.may_begin_again(failures, begin_until_s):
-                await self._wait_for_cleanup(txn, begin_until_s)
-                self.retries.begun_anew += 1
-                if is_long and made + 1 == first_unsearched:
-                    _log.warning(
-                        "the saga with key %r is starting attempt %d, but a repeated call searches only %d attempts. "
-                        "To avoid running the saga twice after the keys of those attempts expire, retry the call with "
-                        "key=%r",
-                        key,
-                        first_unsearched,
-                        MAX_SEARCHED_ATTEMPTS,
-                        again,
-                    )
-                with suppress(Overloaded, Unavailable):  # this call has not started the attempt
-                    later = await self._begin("/v1/transactions", request, again, wait, until_s, post_until_s)
-                    if not (later.aborted and later.retryable):
-                        self._calls.budget.give_back()
-            if later is None and may_be_repeated:
-                found = await self._attempt(again, again, post_until_s)
-                if found is not None:
-                    later = replace(await self._follow(found, wait, until_s), key=again)
-            if later is None:
-                txn = replace(txn, tries_left=tries - made)
-                break
-            txn = later
+        attempts = _Attempts(
+            request=request,
+            wait=wait,
+            key=key,
+            first=first,
+            last=tries,
+            first_unsearched=first_unsearched,
+            may_be_repeated=may_be_repeated,
+            begin_until_s=begin_until_s,
+            post_until_s=post_until_s,
+            until_s=until_s,
+        )
+        txn = await self._retry_aborted(txn, attempts)
         if not or_raise:
             if txn.aborted:
                 check_awaited_abort(txn, sys._getframe().f_back)  # noqa: SLF001  # the documented name
@@ -542,6 +539,54 @@ class Client:
         if "timeout_s" not in request and txn.expires_at is not None:
             until_s += (txn.expires_at - txn.started_at).total_seconds()  # the node chose the timeout
         return replace(await self._follow(txn, wait, until_s), key=key)
+
+    async def _retry_aborted(self, txn: TransactionResult, attempts: _Attempts) -> TransactionResult:
+        """Make the attempts that follow `txn` until one is not a retryable abort, and return the last result."""
+        may_be_replaying = attempts.may_be_repeated
+        for made in range(attempts.first, attempts.last):
+            if not (txn.aborted and txn.retryable):
+                break
+            key, later, failures = key_of_try(attempts.key, made + 1), None, made
+            if may_be_replaying and made >= _QUICK_ATTEMPTS:
+                # Backing off before attempts that an earlier call has made would leave no time for a new one.
+                if await self._is_known(key, attempts.begin_until_s):
+                    later = await self._post(attempts, key)  # only a submission checks that the request is the same
+                elif made > max(attempts.first, _QUICK_ATTEMPTS):
+                    failures = 1  # the last attempt was an earlier call's, and a long backoff may not fit this call
+                may_be_replaying = later is not None
+            if later is None and await self._calls.may_begin_again(failures, attempts.begin_until_s):
+                await self._wait_for_cleanup(txn, attempts.begin_until_s)
+                self.retries.begun_anew += 1
+                if made + 1 == attempts.first_unsearched:
+                    _log.warning(
+                        "the saga with key %r is starting attempt %d, but a repeated call searches only %d attempts. "
+                        "To avoid running the saga twice after the keys of those attempts expire, retry the call with "
+                        "key=%r",
+                        attempts.key,
+                        attempts.first_unsearched,
+                        MAX_SEARCHED_ATTEMPTS,
+                        key,
+                    )
+                later = await self._post(attempts, key)
+                if later is not None and not (later.aborted and later.retryable):
+                    self._calls.budget.give_back()
+            if later is None and attempts.may_be_repeated:
+                found = await self._attempt(key, key, attempts.post_until_s)
+                if found is not None:
+                    later = replace(await self._follow(found, attempts.wait, attempts.until_s), key=key)
+            if later is None:
+                return replace(txn, tries_left=attempts.last - made)
+            txn = later
+        return txn
+
+    async def _post(self, attempts: _Attempts, key: str) -> TransactionResult | None:
+        """Submit the attempt with this key. Returns None if the cluster has certainly not accepted this request."""
+        try:
+            return await self._begin(
+                "/v1/transactions", attempts.request, key, attempts.wait, attempts.until_s, attempts.post_until_s
+            )
+        except Overloaded, Unavailable:
+            return None
 
     async def _is_known(self, key: str, until_s: float) -> bool:
         """Whether the attempt with this key is known to exist. False does not prove that it does not."""
