@@ -45,7 +45,6 @@ _LEAST_TRY_S: Final = 0.1
 _PROBE_S: Final = 1.0
 """How long to wait for a TLS handshake that only tests whether the server speaks TLS."""
 
-
 _EARLIER_TRY: Final = "an earlier attempt has an unknown result and may have taken effect"
 _MAY_BE_DONE: Final = "the outcome is unknown, and the request may have taken effect"
 

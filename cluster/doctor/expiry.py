@@ -27,7 +27,15 @@ _SAMPLE: Final = re.compile(
     rb'^outlast_certificate_expiry_timestamp_seconds\{setting="([a-z_.]+)"\} (\d+(?:\.\d+)?(?:e\+\d\d)?)$', re.MULTILINE
 )
 _SERVED: Final = "its certificate"
-_IN_CHAIN: Final = "in its certificate chain"
+
+_REPLACE_CERTIFICATE: Final = "replace the certificate, and send the process SIGHUP (`outlast help SECURITY`)"
+_REPLACE_CA: Final = (
+    'replace the CA on all nodes, participants and clients ("The CA" or "Renew an intermediate CA" in '
+    "`outlast help SECURITY`)"
+)
+_RENEW_INTERMEDIATE: Final = (
+    'renew that CA, and update the certificate file ("Renew an intermediate CA" in `outlast help SECURITY`)'
+)
 
 
 class Expiry(NamedTuple):
@@ -38,6 +46,7 @@ class Expiry(NamedTuple):
     at: float
     issuer: str | None = None
     """Identifies the CA, if the certificate was seen in a handshake."""
+    remedy: str = _REPLACE_CERTIFICATE
 
 
 async def look(caller: Caller, nodes: Mapping[str, str], participants: Iterable[Mapping[str, Any]]) -> list[Expiry]:
@@ -62,19 +71,22 @@ async def _of_node(caller: Caller, where: str, url: str) -> list[Expiry]:
         await caller.download(f"{url}/metrics", parts.append, stall_s=_PATIENCE_S)
     except Unreachable:
         return served
-    loaded = [
-        Expiry(where, f"the certificate in {setting.decode()}", float(at))
-        for setting, at in _SAMPLE.findall(b"".join(parts))
-    ]
+    loaded = [of_setting(where, setting.decode(), float(at)) for setting, at in _SAMPLE.findall(b"".join(parts))]
     leaf, *authorities = served
     # The metric of a chain does not say which certificate expires, so prefer the handshake's entry, which names the CA.
     dates = {each.at for each in authorities} - {leaf.at}
-    loaded = [each for each in loaded if each.what.endswith("ca") or each.at not in dates]
+    loaded = [each for each in loaded if each.remedy == _REPLACE_CA or each.at not in dates]
     for index, each in enumerate(loaded):
         if each.at == leaf.at:
             loaded[index] = each._replace(issuer=leaf.issuer)
             return loaded + authorities
     return served + loaded
+
+
+def of_setting(where: str, setting: str, at: float) -> Expiry:
+    """The expiry of the file that a node has loaded for a setting such as `tls.ca` or `tls.certificate`."""
+    remedy = _REPLACE_CA if setting.endswith("ca") else _REPLACE_CERTIFICATE
+    return Expiry(where, f"the certificate in {setting}", at, remedy=remedy)
 
 
 async def _served(where: str, url: str) -> list[Expiry]:
@@ -91,8 +103,9 @@ async def _served(where: str, url: str) -> list[Expiry]:
             *(
                 Expiry(
                     where,
-                    f"the CA {each.subject.rfc4514_string()!r} {_IN_CHAIN}",
+                    f"the CA {each.subject.rfc4514_string()!r} in its certificate chain",
                     each.not_valid_after_utc.timestamp(),
+                    remedy=_RENEW_INTERMEDIATE,
                 )
                 for each in authorities
             ),
@@ -113,23 +126,12 @@ def _issuer_of(certificate: x509.Certificate) -> str:
 
 def judge(expiries: Sequence[Expiry], now: float) -> Iterable[Finding]:
     """A finding for each certificate that expires within `WARNING_S`."""
-    for where, what, at, _ in expiries:
+    for where, what, at, _, remedy in expiries:
         if at - now < WARNING_S:
             yield finding(
                 where,
                 Severity.CRITICAL if at - now < CRITICAL_S else Severity.WARNING,
                 "certificate_expiring",
                 f"{what} {'expires' if at > now else 'expired'} at {date(at)}; new connections fail after that",
-                _remedy(what),
+                remedy,
             )
-
-
-def _remedy(what: str) -> str:
-    if what.endswith("ca"):
-        return (
-            'replace the CA on all nodes, participants and clients ("The CA" or "Renew an intermediate CA" in '
-            "`outlast help SECURITY`)"
-        )
-    if what.endswith(_IN_CHAIN):
-        return 'renew that CA, and update the certificate file ("Renew an intermediate CA" in `outlast help SECURITY`)'
-    return "replace the certificate, and send the process SIGHUP (`outlast help SECURITY`)"

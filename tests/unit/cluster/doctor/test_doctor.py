@@ -450,8 +450,8 @@ def test_a_hazard_that_waits_for_its_participant_is_also_reported_as_stuck():
 
 
 def test_the_remedy_for_an_expiring_ca_is_a_rotation():
-    names = ["the certificate in tls.ca", "the certificate in tls.certificate"]
-    ca, certificate = expiry.judge([expiry.Expiry("node n1", name, 1.0) for name in names], 0.0)
+    settings = ["tls.ca", "tls.certificate"]
+    ca, certificate = expiry.judge([expiry.of_setting("node n1", setting, 1.0) for setting in settings], 0.0)
     assert ca.todo.startswith("replace the CA")
     assert certificate.todo.startswith("replace the certificate")
 
@@ -817,6 +817,19 @@ def test_an_ambiguous_mariadb_holder_lists_all_candidates():
     assert "'orders' (commit)" in one.what
     assert "'orders' (in flight)" in one.what
     assert (table.code, table.about) == ("waits_for_table", ("11",))
+
+
+@pytest.mark.parametrize(("waits", "severities"), [([], ["WARNING"]), ([(3, 1)], ["CRITICAL", "WARNING"])])
+def test_the_same_candidates_are_listed_again_only_for_a_holder_that_blocks_others(waits, severities):
+    transactions = [trx(1, age_s=70.0), trx(2, age_s=7200.0), trx(3, 8)]
+    facts = MariaDbFacts(
+        where="db", settings=MARIADB, prepared=[OURS, OURS_TOO], transactions=transactions, waits=waits
+    )
+    report = Report()
+    known = dict.fromkeys(["shop-1-7", "shop-1-8"], TransactionStatus(kind=GidStatus.IN_FLIGHT))
+    mariadb.judge(facts, report, cluster="shop", known=known, limit_s=60)
+    assert [each.severity.name for each in report.sorted()] == severities
+    assert "prepared for 2" in report.sorted()[-1].what, "the oldest holder is reported"
 
 
 @pytest.mark.parametrize("newer", [[], [Xid(b"shop-1-9_rwiaduz_42", b"orders")]], ids=["working", "prepared"])
