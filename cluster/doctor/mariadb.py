@@ -49,11 +49,14 @@ from .replicas import ReplicaFacts
 _CACHE_EXPIRY_S: Final = 0.15
 """InnoDB's tables are cached, and are refreshed only after they have not been read for a tenth of a second."""
 
+_LOGS_UPDATES: Final = ("log_slave_updates", "log_replica_updates")
+"""MariaDB's and MySQL's names for the setting that makes a replica write what it applies to its own binary log."""
+
 _SETTINGS: Final = (
     *("innodb_flush_log_at_trx_commit", "log_bin", "sync_binlog", "innodb_doublewrite", "read_only"),
     *("wsrep_on", "legacy_xa_rollback_at_disconnect", "binlog_storage_engine", "version"),
     *("xa_detach_on_prepare", "group_replication_group_name", "binlog_format"),
-    *("rpl_semi_sync_master_enabled", "rpl_semi_sync_source_enabled"),
+    *("rpl_semi_sync_master_enabled", "rpl_semi_sync_source_enabled", *_LOGS_UPDATES),
 )
 _TRANSACTIONS_SQL: Final = """
 SELECT trx_id, trx_mysql_thread_id, UNIX_TIMESTAMP() - UNIX_TIMESTAMP(trx_started), trx_rows_locked,
@@ -293,17 +296,14 @@ def judge(
     """Add the findings about a server to the report."""
     if not report.note(facts.where, facts.trouble):
         return
-    held = holders(facts)
-    certain = {names[0]: holder for holder, names in held if len(names) == 1}
+    certain = {names[0]: holder for holder, names in holders(facts) if len(names) == 1}
     for xid in facts.prepared:
         its = read_name(xid)
         status = TransactionStatus(kind=GidStatus.FOREIGN) if its is None else status_of(its.key.gid, cluster, known)
         found = judge_branch(_branch(facts, xid, certain.get(xid)), status, limit_s=limit_s)
         if found is not None:
             report.findings.append(found)
-    for holder, names in held:
-        if len(names) > 1 and holder.age_s > limit_s:
-            report.findings.append(_one_of(facts, holder, names, cluster, known))
+    report.findings += (_one_of(facts, holder, names, cluster, known) for holder, names in _ambiguous(facts, limit_s))
     for connection, age_s, query in facts.metadata:
         if age_s > limit_s:
             report.findings.append(
@@ -320,6 +320,19 @@ def judge(
                 )
             )
     report.findings += _settings(facts)
+
+
+def _ambiguous(facts: MariaDbFacts, limit_s: float) -> Iterable[tuple[Transaction, tuple[Xid, ...]]]:
+    """The overdue transactions that have several candidate names, oldest first.
+
+    Leaves out a transaction that blocks nobody and has the same candidates as an older one, because its finding would
+    add nothing.
+    """
+    seen: set[tuple[Xid, ...]] = set()
+    for holder, names in sorted(holders(facts), key=lambda each: -each[0].age_s):
+        if len(names) > 1 and holder.age_s > limit_s and (names not in seen or behind(facts, holder)):
+            seen.add(names)
+            yield holder, names
 
 
 def _branch(facts: MariaDbFacts, xid: Xid, holder: Transaction | None) -> PreparedBranch:
@@ -484,6 +497,14 @@ def _replication(facts: MariaDbFacts) -> Iterable[Finding]:
             Severity.WARNING, "votes_not_replicated", SKIPS_WAIT.format(variable), SKIPS_WAIT_REMEDY.format(variable)
         )
     yield from replicas.judge(facts.where, facts.replica, facts.flavor, is_read_only=_is_read_only(facts))
+    if facts.replica.is_replica and any(facts.settings.get(name) == "OFF" for name in ("log_bin", *_LOGS_UPDATES)):
+        yield about(
+            Severity.INFO,  # the replica may only serve reads
+            "replica_without_binlog",
+            "this replica does not write the changes that it applies to its binary log. If it is promoted, other "
+            "replicas that are behind it cannot catch up, and must be rebuilt",
+            "if this replica may take over, restart it with log_bin and log_slave_updates turned on",
+        )
     yield from replicas.judge_primary(facts.where, facts.replication.replicas, facts.flavor)
     source = facts.flavor.semi_sync_source
     if facts.replication.replicas and not _is_semi_sync(facts):

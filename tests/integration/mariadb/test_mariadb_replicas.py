@@ -644,6 +644,17 @@ async def test_the_doctor_reports_a_stopped_or_disconnected_replica_until_it_res
 
 
 @pytest.mark.parametrize("kind", KINDS)
+async def test_the_doctor_reports_a_replica_that_does_not_log_what_it_applies(kind, monkeypatch):
+    monkeypatch.setitem(SEMI_SYNC[kind], "log_slave_updates", "OFF")
+    async with pair_with_bench(kind) as (pair, bench):
+        await bench.stop()
+        await until_applied(pair)
+        await pair.replica.single("SET GLOBAL read_only = ON")
+        await until_diagnosed(pair.replica, Status.WELL, ["replica_without_binlog"])
+        await until_diagnosed(pair.source, Status.WELL, ["replicas_hidden"])
+
+
+@pytest.mark.parametrize("kind", KINDS)
 async def test_a_primary_that_does_not_wait_without_a_replica_is_reported(kind, caplog, monkeypatch):
     monkeypatch.setattr("outlast.participants.mariadb.replicas.STATUS_EVERY_S", 3600)
     async with pair_with_bench(kind) as (pair, bench):
