@@ -4,6 +4,8 @@
 
     @operations.operation
     async def reserve(branch: MariaDbBranch, sku: str, quantity: int) -> None:
+        if quantity <= 0:
+            raise Refuse("invalid_quantity")
         changed = await branch.execute(
             "UPDATE stock SET available = available - %s WHERE sku = %s AND available >= %s", (quantity, sku, quantity)
         )

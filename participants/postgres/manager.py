@@ -4,6 +4,8 @@
 
     @operations.operation
     async def reserve(branch: PostgresBranch, sku: str, quantity: int) -> None:
+        if quantity <= 0:
+            raise Refuse("invalid_quantity")
         tag = await branch.execute(
             "UPDATE stock SET available = available - $2 WHERE sku = $1 AND available >= $2", sku, quantity
         )

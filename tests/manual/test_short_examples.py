@@ -8,9 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from outlast import Operations
+from outlast import Operations, Refuse
 from outlast.coordinator.protocol.messages import Abort, Acked, Commit, Do, Stamp, Undo
 from outlast.participants.manager import Envelope
+from outlast.participants.sqlite import SqliteBranch
 from tests import ROOT
 from tests.support.application_contract import client, gate, served
 from tests.support.flask_project import flask_project
@@ -58,8 +59,69 @@ async def test_the_operations_of_each_database_reserve_and_release(bench, page):
     gid, payload = bench.gid(), b'{"op":"reserve","sku":"tea","quantity":3}'
     assert json.loads((await send(Do(gid=gid, branch="b", payload=payload))).result) == {"available": 2}
     assert (await send(Do(gid=bench.gid(), branch="b", payload=payload))).reason == "out_of_stock"
+    negative = b'{"op":"reserve","sku":"tea","quantity":-3}'
+    assert (await send(Do(gid=bench.gid(), branch="b", payload=negative))).reason == "invalid_quantity"
     assert isinstance(await send(Undo(gid=gid, branch="b")), Acked)
     assert (await bench.sql("SELECT available FROM stock"))[0][0] == 5
+
+
+@pytest.fixture
+async def shop(sqlite_bench):
+    await sqlite_bench.sql(
+        "CREATE TABLE stock(sku TEXT PRIMARY KEY NOT NULL, available INTEGER NOT NULL);"
+        "CREATE TABLE accounts(name TEXT PRIMARY KEY NOT NULL, cents INTEGER NOT NULL);"
+        "INSERT INTO stock VALUES ('tea', 0); INSERT INTO accounts VALUES ('ann', 0)"
+    )
+    return sqlite_bench
+
+
+@pytest.mark.parametrize(
+    ("payload", "reason"),
+    [
+        ({"op": "take_back", "sku": "tea", "quantity": -1}, "invalid_quantity"),
+        ({"op": "take_back", "sku": "tee", "quantity": 1}, "unknown_sku"),
+        ({"op": "refund", "name": "ann", "cents": -1}, "invalid_amount"),
+        ({"op": "refund", "name": "anne", "cents": 1}, "unknown_account"),
+    ],
+)
+async def test_the_quickstart_refuses_negative_amounts_and_unknown_rows(shop, payload, reason):
+    operations = Operations()
+    code = example("QUICKSTART.md", "def take_back")
+    run(code, stock=operations, accounts=operations, SqliteBranch=SqliteBranch, Refuse=Refuse)
+    await shop.restart(operations)
+    assert (await shop.prepare(shop.gid(), **payload)).reason == reason
+
+
+@pytest.mark.parametrize("words", ["def place(branch: SqliteBranch", "batch=True"])
+@pytest.mark.parametrize("sku", ["tea", "tee"], ids=["sold out", "unknown"])
+async def test_an_event_handler_fails_if_it_cannot_take_the_item_from_stock(shop, words, sku, caplog):
+    pack = run(example("EVENTS.md", words), stock=Operations("stock"), SqliteBranch=SqliteBranch)["pack"]
+    operations = Operations()
+    operations.operation(pack)
+    await shop.restart(operations)
+    assert (await shop.prepare(shop.gid(), op="pack", sku=sku)).reason == "operation_failed"
+    assert f"LookupError: no {sku} in stock" in caplog.text
+
+
+async def test_a_refund_is_not_acknowledged_until_its_account_exists(shop):
+    operations = Operations()
+
+    @operations.operation
+    def charge(branch, name: str, cents: int) -> None:
+        pass
+
+    run(example("MIGRATION.md", "def undo_charge"), charge=charge, SqliteBranch=SqliteBranch)
+    await shop.restart(operations)
+
+    async def send(message):
+        return (await shop.manager.handle([Envelope(message, Stamp(epoch=1))]))[0]
+
+    gid = shop.gid()
+    await send(Do(gid=gid, branch="b", payload=b'{"op":"charge","name":"bob","cents":5}'))
+    assert not isinstance(await send(Undo(gid=gid, branch="b")), Acked)
+    await shop.sql("INSERT INTO accounts VALUES ('bob', 0)")
+    assert isinstance(await send(Undo(gid=gid, branch="b")), Acked)
+    assert await shop.sql("SELECT cents FROM accounts WHERE name = 'bob'") == [(5,)]
 
 
 @pytest.mark.parametrize(("decision", "state"), [(Commit, "cancelled"), (Abort, "placed")])
