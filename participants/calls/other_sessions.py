@@ -37,5 +37,7 @@ class OtherSessions:
         return name and (
             f"left unsaved changes to {name} in a session that is not the branch's. Use the session of "
             "branch.session(). With Flask-SQLAlchemy, write `with app.app_context(), branch.session(db.session):`, and "
-            "open no other application context inside. To discard changes on purpose, call rollback()"
+            "open no other application context inside. For a model with __bind_key__, write "
+            "`with branch.session() as session:` instead, and query through that session. To discard changes on "
+            "purpose, call rollback()"
         )

@@ -120,9 +120,11 @@ def lend(branch: object, connection: object, *, is_pooled: bool = False) -> None
 
 def not_entered(call: RunningCall, name: str) -> Refuse:
     """Fails `call` because of a block that the method `name` has made."""
-    return call.fail(
-        "not_entered", f"called {name}() without entering and leaving it: write `{with_of(call)} {name}():`"
-    )
+    advice = f"write `{with_of(call)} {name}():`"
+    if name == "branch.session":
+        # Without its argument, the block would run, but a global session such as Flask's would not use the branch.
+        advice = f"write `{with_of(call)} {name}(...) as session:`, with the same arguments"
+    return call.fail("not_entered", f"called {name}() without entering and leaving it: {advice}")
 
 
 def with_of(call: RunningCall) -> str:

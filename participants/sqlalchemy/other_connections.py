@@ -9,10 +9,12 @@ transaction to commit, and one if a second session is bound to the enlisted conn
 
 import logging
 import sys
+import time
+from collections.abc import MutableMapping
 from contextvars import ContextVar
 from functools import cache
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, CursorResult, Engine, event
 from sqlalchemy.orm import Session, SessionTransaction
@@ -22,8 +24,12 @@ from ..calls.write_recognition import is_write
 
 _log = logging.getLogger(__name__)
 
+_REPEAT_AFTER_S: Final = 60.0
+"""A warning about lost or stray changes is repeated, because each occurrence can leave the databases inconsistent."""
+
 _FLASK_ADVICE: Final = (
-    "With Flask, a nested application context or db.session.remove() starts a new session, which is not enlisted"
+    "With Flask-SQLAlchemy, db.session is part of the transaction only if you enlist db.session itself, and a nested "
+    "application context or db.session.remove() replaces it with a session that is not enlisted"
 )
 
 _enlisted: Final[ContextVar[tuple[Connection, ...]]] = ContextVar("outlast_enlisted_connections", default=())
@@ -31,7 +37,8 @@ _enlisted: Final[ContextVar[tuple[Connection, ...]]] = ContextVar("outlast_enlis
 
 _all_enlisted: Final[WeakSet[Connection]] = WeakSet()
 _watched: Final[WeakSet[Engine]] = WeakSet()
-_reported: Final[WeakSet[Engine]] = WeakSet()
+_engines_reported_s: Final[WeakKeyDictionary[Engine, float]] = WeakKeyDictionary()
+_classes_reported_s: Final[dict[str, float]] = {}
 _outside: Final[WeakSet[SessionTransaction]] = WeakSet()
 """The transactions of other sessions that were used while a connection was enlisted."""
 
@@ -52,20 +59,29 @@ def _check(connection: Connection, _sql: object, _rows: object, _row: object, _o
     engine = connection.engine
     if (
         connection not in _all_enlisted
-        and engine not in _reported
         and any(each.engine is engine and not each.closed for each in _enlisted.get())
         and isinstance(result, CursorResult)  # a sequence or a column default gives a plain value
         and is_write(result.context.statement)
+        and _is_due(_engines_reported_s, engine)
     ):
-        _reported.add(engine)
         _log.warning(
-            "%r is enlisted in a transaction, but this write used another of its connections, so the write remains "
-            "if the transaction aborts. Use the session that `enlist` returns, or enlist your own session instead of "
-            "the engine. %s. This warning is logged only once",
+            "%r is enlisted in a transaction, but this write used another of its connections, so an abort will "
+            "not undo the write, and the transaction's commit will not save it. Use the session that `enlist` returns, "
+            "or enlist your own session instead of the engine. %s. If the write is meant to be independent, use a "
+            "separate engine for it. This warning is logged at most once a minute",
             engine,
             _FLASK_ADVICE,
             stack_info=True,
         )
+
+
+def _is_due[Subject](reported_s: MutableMapping[Subject, float], subject: Subject) -> bool:
+    """Whether to warn about `subject` now. If so, records the time."""
+    now_s, last_s = time.monotonic(), reported_s.get(subject)
+    if last_s is not None and now_s - last_s < _REPEAT_AFTER_S:
+        return False
+    reported_s[subject] = now_s
+    return True
 
 
 @cache
@@ -97,11 +113,13 @@ def _warn_of_second_session() -> None:
     )
 
 
-@cache
 def _warn_of_discarded_changes(class_name: str) -> None:
+    if not _is_due(_classes_reported_s, class_name):
+        return
     _log.warning(
         "changes to %s are being discarded: their session was used during a transaction, but was neither enlisted nor "
-        "committed. Use the session that `enlist` returns. %s. This warning is logged only once for each class",
+        "committed. Use the session that `enlist` returns. %s. This warning is logged at most once a minute for each "
+        "class",
         class_name,
         _FLASK_ADVICE,
         stack_info=True,

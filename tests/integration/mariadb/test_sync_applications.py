@@ -650,7 +650,7 @@ def test_the_session_of_flask_sqlalchemy_can_be_enlisted(bank, engine, commits):
 
 @pytest.mark.parametrize("habit", ["same session", "nested context", "nested query", "remove", "engine"])
 def test_changes_in_a_flask_session_that_is_not_enlisted_are_reported(bank, engine, caplog, habit):
-    other_connections._warn_of_discarded_changes.cache_clear()
+    other_connections._classes_reported_s.clear()
     with flask_project(engine.url) as project, project.app.app_context():
         db = project.db
         with bank.enlisted(db.engine if habit == "engine" else db.session), ExitStack() as stack:
@@ -661,6 +661,25 @@ def test_changes_in_a_flask_session_that_is_not_enlisted_are_reported(bank, engi
             project.account("ann").balance -= 0 if habit == "nested query" else 10
     assert bank.balances()["ann"] == (90 if habit == "same session" else 100)
     assert ("changes to Account are being discarded" in caplog.text) == (habit not in ("same session", "nested query"))
+
+
+@pytest.mark.parametrize(
+    ("flushes", "warning"), [(False, "are being discarded"), (True, "the transaction's commit will not save it")]
+)
+def test_a_warning_about_a_lost_change_is_repeated_after_a_while(bank, engine, caplog, monkeypatch, flushes, warning):
+    other_connections._classes_reported_s.clear()
+    engine = create_engine(engine.url)  # with room for a second connection
+    counts = []
+    for repeat_after_s in (3600, 3600, 0):
+        monkeypatch.setattr(other_connections, "_REPEAT_AFTER_S", repeat_after_s)
+        with Session(engine) as other, bank.enlisted(engine):
+            other.get(Account, "bob").balance -= 10
+            if flushes:
+                other.flush()
+        counts.append(sum(warning in message for message in caplog.messages))
+    engine.dispose()
+    assert counts == [1, 1, 2]
+    assert bank.balances() == UNTOUCHED
 
 
 def test_a_write_through_another_session_of_an_enlisted_engine_is_reported(bank, engine, caplog):
