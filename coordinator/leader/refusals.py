@@ -221,7 +221,7 @@ def being_found_out(gid: str) -> NotKnownYet:
     """The error for a transaction in the lost range; see `coordinator.ledger.lost_range`."""
     return NotKnownYet(
         f"{gid} may have begun or changed after the backup that this cluster was restored from; its outcome is being "
-        "reconciled with the participants, see GET /v1/reconciliation"
+        "reconciled with the participants. For the progress, run `outlast restore --status` or GET /v1/reconciliation"
     )
 
 

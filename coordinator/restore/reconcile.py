@@ -144,12 +144,12 @@ def with_caveat(judgement: Judgement, without: AbstractSet[str]) -> Judgement:
 
 
 def _unheard(told: Mapping[str, ParticipantRecords | None], without: AbstractSet[str]) -> tuple[str, ...]:
-    """The participants whose records are still needed."""
-    return tuple(
-        name
-        for name, each in told.items()
-        if name not in without and (each is None or not (each.can_tell or each.branches))
-    )
+    """The participants whose records are still needed.
+
+    That includes one that lists only prepared branches, even if it lists a branch of this transaction: it may have
+    committed another branch of it.
+    """
+    return tuple(name for name, each in told.items() if name not in without and (each is None or not each.can_tell))
 
 
 def _found(

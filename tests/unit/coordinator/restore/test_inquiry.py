@@ -79,7 +79,7 @@ def outcome(judgement):
         ((PREPARED, READ_ONLY), "abort"),
         ((PREPARED, SILENT), "wait p1"),
         ((PREPARED, MUTE), "wait p1"),
-        ((replace(PREPARED, can_tell=False), NOTHING), "abort"),
+        ((NOTHING, replace(PREPARED, can_tell=False)), "wait p1"),  # it may have committed a second branch
     ],
 )
 def test_rules_for_a_transaction_that_the_backup_lacks(told, wanted):
@@ -88,6 +88,7 @@ def test_rules_for_a_transaction_that_the_backup_lacks(told, wanted):
     if wanted.startswith("wait"):
         assert outcome(decide_unknown("m-5-1", of(*told), {"p1"})) == "abort"
         assert "participants were excluded" in decide_unknown("m-5-1", of(*told), {"p1"}).reason
+        assert decide_unknown("m-5-1", of(*told), {"p1"}).hazard
     if wanted == "commit":
         assert {plan.name for plan in judgement.branches} == {"b0", "b1"}
     if wanted == "abort":
@@ -444,6 +445,7 @@ def test_the_abort_of_an_active_transaction_mentions_an_exclusion():
     assert "participants were excluded" in decide_active(txn, of(NOTHING, SILENT), {"p1"}).reason
     assert "excluded" not in decide_active(txn, of(NOTHING, NOTHING), NOBODY).reason
     assert decide_active(txn, of(NOTHING, SILENT), {"p1"}).hazard
+    assert outcome(decide_active(txn, of(NOTHING, replace(PREPARED, can_tell=False)), NOBODY)) == "wait p1"
     assert decide_active(txn, of(NOTHING), {"unregistered"}).hazard
     assert not decide_active(txn, of(NOTHING, NOTHING), NOBODY).hazard
 
