@@ -73,7 +73,7 @@ export function showNodes(cluster, start, rows = []) {
       make("strong", {}, node.id),
       make("span", { class: "role" }, node.reachable ? ROLES[node.role] ?? node.role : "not responding"),
       make("a", { class: "quiet", href: node.url, "data-key": node.id }, new URL(node.url).host),
-      node.id === cluster.node ? make("small", { class: "quiet" }, "serves this page") : null,
+      node.id === cluster.node ? make("small", { class: "quiet" }, "connected to this tab") : null,
       notes[place] ? make("small", { class: "quiet" }, notes[place]) : null,
       !node.reachable && start ? make("code", {}, `${start} ${node.id}`) : null,
       node.trouble && make("small", { class: "trouble" }, node.trouble));

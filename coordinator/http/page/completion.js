@@ -108,7 +108,7 @@ export async function showLink() {
   await askHowItEnded({
     title,
     text: [
-      `Please answer by ${limit}. You cannot change it later.`,
+      `Please answer by ${limit}. You cannot change your answer later.`,
       make("small", { class: "quiet" }, `Reference: ${gid}/${step}`),
     ],
     result: ["Note (optional)", (note) => JSON.stringify({ note })],

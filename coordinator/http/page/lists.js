@@ -22,8 +22,8 @@ const EMPTY = {
     make("code", {}, `outlast tx submit --url ${root} --branch echo={}`), " starts one."],
   "in-flight": "No two-phase commit is in flight. This list does not include sagas.",
   aborted: "No retained transaction was aborted.",
-  find: "No retained transaction has this text as its gid, or in its key, names, reason, notes, results or "
-    + "open steps' payloads. No event has it as its key.",
+  find: "No retained transaction or event matches. The search covers gids, keys, names, reasons, notes, results and "
+    + "the payloads of open steps.",
   "to-complete": "No saga step is waiting to be completed.",
   failing: "No step, delivery or decision is failing.",
   "stuck-sagas": "No saga is stuck.",

@@ -249,7 +249,7 @@ function askForToken(error) {
     title: "This node requires a token",
     text: [error.code === "unauthorized" ? "Enter your own token. If the cluster does not use roles, enter the cluster's token." : "That token was rejected.",
       "It is kept for this tab only, and sent to the nodes of this cluster only.",
-      "If you followed a link to answer a request, you need no token: the link was cut off. Copy all of it from the message."],
+      "If you followed an approval link, you do not need a token. The link is probably incomplete, so copy the whole link from the message."],
     fields: [field("token", "Token", make("input", { type: "password", autocomplete: "off", required: true }))],
     yes: "Use token",
     isGrave: false,

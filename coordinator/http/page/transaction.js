@@ -146,8 +146,8 @@ function results(txn) {
       make("strong", {}, branch.branch), " ",
       branch.reason && make("span", { class: "reason" }, withException(branch.reason, branch.exception)),
       branch.result !== undefined && make("pre", {}, written(branch.result)),
-      branch.resolved && make("p", {}, `An operator resolved this ${txn.protocol === "saga" ? "step" : "branch"} as `
-        + `${branch.resolved.outcome === "commit" ? "committed" : "aborted"} at ${clock(branch.resolved.at)}. ${branch.resolved.note ?? ""}`))));
+      branch.resolved && make("p", {}, `At ${clock(branch.resolved.at)}, an operator recorded that `
+        + `${resolvedStates(txn, branch.branch)[branch.resolved.outcome]}. ${branch.resolved.note ?? ""}`))));
 }
 
 function actions(txn, changed) {
@@ -201,18 +201,23 @@ function instructions(txn) {
       + "Restoring an older backup could make Outlast repeat your manual work."];
 }
 
+/** What each outcome of a manual resolution says about the participant's data. */
+function resolvedStates(txn, branch) {
+  if (txn.protocol !== "saga") return { commit: "the branch is committed", abort: "the branch is rolled back" };
+  if (txn.decision === "abort") return { commit: "the step is still in effect", abort: "the step is compensated, or never ran" };
+  if (eventOf(txn)?.topic === branch) return { commit: "the event is handled", abort: "the event is discarded" };
+  return { commit: "the step is done", abort: "the step is not done" };
+}
+
 function resolve(txn, branch) {
   const isSaga = txn.protocol === "saga";
-  const states = !isSaga ? { commit: "committed", abort: "rolled back" }
-    : txn.decision === "abort" ? { commit: "the step is still in effect", abort: "the step is compensated, or never ran" }
-    : eventOf(txn)?.topic === branch ? { commit: "the event is handled", abort: "the event is discarded" }
-    : { commit: "the step is done", abort: "the step is not done" };
+  const states = resolvedStates(txn, branch);
   const choices = Object.entries(states).map(([value, text]) =>
     make("option", { value }, txn.decision && txn.decision !== value ? `${text} (contrary to the decision)` : text));
   // No answer is preselected, because each one is a claim about a database that the operator must have checked.
   const outcome = make("select", { required: "" }, make("option", { value: "" }, "please choose"), choices);
   return question({
-    title: `Was the ${isSaga ? "step" : "branch"} ${branch} resolved manually?`,
+    title: `Record a manual resolution of the ${isSaga ? "step" : "branch"} “${branch}”`,
     subject: subjectOf(txn),
     text: instructions(txn),
     fields: [
@@ -239,7 +244,7 @@ async function requireUnresolved({ gid }, name) {
 function complete(txn, name) {
   const mayRefuse = txn.branches.find((each) => each.branch === name)?.kind !== "retry";
   return askHowItEnded({
-    title: `${mayRefuse ? "Complete or refuse" : "Complete"} the step ${name}`,
+    title: `${mayRefuse ? "Complete or refuse" : "Complete"} the step “${name}”`,
     subject: subjectOf(txn),
     text: [mayRefuse ? "The saga continues if the step is done, and is compensated if it is refused. The answer is final."
       : "The saga continues with the next step. The answer is final."],

@@ -139,7 +139,7 @@ async def test_a_transaction_is_found_explained_and_ended(
     await tab.click("Acknowledge")
     await tab.sees("It was acknowledged")
     await tab.run("location.hash = '#/tx/100%'")
-    await tab.sees("No retained transaction has this text")
+    await tab.sees("No retained transaction or event matches")
 
 
 async def test_aborted_transactions_are_listed_with_their_reasons(tab: Tab, scripted: ScriptedParticipant) -> None:
@@ -166,7 +166,7 @@ async def test_aborted_transactions_are_listed_with_their_reasons(tab: Tab, scri
         await search(tab, "MU\u0308LLER")
         await tab.sees("ann/order-59")
         await search(tab, "nobody")
-        await tab.sees("No retained transaction has this text")
+        await tab.sees("No retained transaction or event matches")
 
 
 async def test_a_batch_of_events_links_to_the_flow_of_each(tab: Tab, node: RunningNode, null: Participant) -> None:
