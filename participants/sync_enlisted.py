@@ -117,8 +117,8 @@ class OnDjango(SyncEnlisted):
         if connection.in_atomic_block or not connection.get_autocommit():
             raise ValueError(
                 f"Django's connection {connection.alias!r} is already in a transaction. Leave `atomic` before you "
-                "enlist it; if ATOMIC_REQUESTS is set, decorate the view with @transaction.non_atomic_requests; in "
-                "tests, use TransactionTestCase"
+                "enlist it; if ATOMIC_REQUESTS is set, decorate the view with @transaction.non_atomic_requests"
+                f"(using={connection.alias!r}); in tests, use TransactionTestCase"
             )
         connection.close_if_health_check_failed()
         connection.ensure_connection()

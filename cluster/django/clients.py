@@ -16,6 +16,8 @@ from outlast.coordinator.client.sync_transaction import SyncTransaction
 from outlast.participants.calls.write_recognition import is_write
 from outlast.participants.django.config import ClusterConfig, cluster_config, service_configs, service_on
 
+from .partial_rollbacks import PartialRollbacks
+
 if TYPE_CHECKING:
     from contextlib import _GeneratorContextManager
 
@@ -120,6 +122,11 @@ def atomic(*aliases: str, **options: Any) -> "_GeneratorContextManager[SyncTrans
 
 @contextmanager
 def _atomic(aliases: Sequence[str], options: dict[str, Any]) -> Iterator[SyncTransaction]:
+    if unknown := [alias for alias in aliases if alias not in connections]:
+        raise ImproperlyConfigured(
+            f"atomic needs the aliases of databases, but {unknown[0]!r} is not in DATABASES, which has "
+            f"{', '.join(map(repr, connections))}"
+        )
     configs = {alias: service_on(alias) for alias in aliases}
     for alias in configs:
         if connections[alias].vendor == "sqlite":
@@ -128,13 +135,16 @@ def _atomic(aliases: Sequence[str], options: dict[str, Any]) -> Iterator[SyncTra
                 "operations and pass their calls to client.submit(), or use PostgreSQL, MariaDB or MySQL"
             )
     options.setdefault("participants", list(dict.fromkeys(config.service.name for config in configs.values())))
+    rollbacks = PartialRollbacks()
     with _current().transaction(**options) as transaction, ExitStack() as branches:
         for alias, config in configs.items():
             schema = config.schema if connections[alias].vendor == "postgresql" else "public"
             branches.enter_context(transaction.enlist(config.service.name, connections[alias], schema=schema))
+            branches.enter_context(connections[alias].execute_wrapper(rollbacks))
         yield transaction
         for alias in configs:
             _leave_assumed_role(connections[alias])
+    rollbacks.report(transaction.gid)
 
 
 def _leave_assumed_role(connection: Any) -> None:

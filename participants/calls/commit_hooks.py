@@ -107,8 +107,14 @@ class CommitHooks:
         """Waits for the hooks that are due."""
         if self._running:
             await asyncio.wait(self._running, timeout=CLOSE_WITHIN_S)
-        if lost := len(self._running) + len(self.held):
-            _log.warning("stopping with the on_commit hooks of %d branches unfinished; they are not retried", lost)
+        if self._running:
+            _log.warning("stopping with %d on_commit hooks unfinished; they are not retried", len(self._running))
+        if self.held:
+            _log.warning(
+                "stopping before the decision on these prepared branches, so their on_commit hooks will not run even "
+                "if they commit: %s",
+                ", ".join(key.idempotency_key for key in self.held),
+            )
         self._threads.shutdown(wait=False)
 
     async def _run(self, hooks: Sequence[Hook]) -> None:

@@ -1,19 +1,23 @@
 """Django system checks for the setting `OUTLAST`, and for the databases of its services."""
 
 import sqlite3
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
+from ..postgres.names import PREFIX
 from ..prepared.database import Misconfigured
 from ..server.access import place_to_listen
 from ..settings import SettingsError
 from .config import ServiceConfig, cluster_config, service_configs
 
 _FEWEST_NODES: Final = 3
+
+_OVERDUE_AFTER_S: Final = 5
+"""A running service normally ends a prepared branch within milliseconds."""
 
 _WAL_RESET_FIXED_IN: Final = (3, 51, 3)
 _WAL_RESET_BACKPORTS: Final = {(3, 44): 6, (3, 50): 7}
@@ -72,6 +76,7 @@ def _check_server(config: ServiceConfig) -> Iterator[Any]:
                 obj=connection.alias,
                 id="outlast.W001",
             )
+        yield from _check_prepared(connection)
         fixes = ["ALTER SYSTEM SET fsync = on"] if fsync == "off" else []
     elif connection.vendor == "mysql":
         flush, log_bin, sync = _row(connection, "SELECT @@innodb_flush_log_at_trx_commit, @@log_bin, @@sync_binlog")
@@ -88,9 +93,27 @@ def _check_server(config: ServiceConfig) -> Iterator[Any]:
         )
 
 
-def _row(connection: Any, query: str) -> Any:
+def _check_prepared(connection: Any) -> Iterator[Any]:
+    """On PostgreSQL, a migration waits silently and without a time limit for the locks of a prepared branch."""
+    (overdue,) = _row(
+        connection,
+        "SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database() AND starts_with(gid, %s)"
+        " AND prepared < now() - make_interval(secs => %s)",
+        (PREFIX, _OVERDUE_AFTER_S),
+    )
+    if overdue:
+        yield checks.Warning(
+            f"this database has branches ({overdue}) that have been prepared for more than {_OVERDUE_AFTER_S} seconds,"
+            " and a migration may wait for their locks",
+            hint="Keep 'python manage.py outlast_serve' running while you migrate, because it ends these branches.",
+            obj=connection.alias,
+            id="outlast.W005",
+        )
+
+
+def _row(connection: Any, query: str, parameters: Sequence[object] | None = None) -> Any:
     with connection.cursor() as cursor:
-        cursor.execute(query)
+        cursor.execute(query, parameters)
         return cursor.fetchone()
 
 

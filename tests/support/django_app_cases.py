@@ -186,7 +186,65 @@ if not ON_SQLITE:
         assert not Payment.objects.exists()
 
 
+def test_atomic_rejects_a_name_that_is_not_a_database():
+    with pytest.raises(ImproperlyConfigured, match="'seats' is not in DATABASES, which has 'default'"), atomic("seats"):
+        pass
+
+
+if not ON_SQLITE:
+
+    @pytest.mark.parametrize(
+        ("savepoints", "fails", "seats_left", "payments", "alarms"),
+        [
+            (["default"], True, 5, 2, 1),
+            (["billing"], True, 4, 1, 1),
+            (BOTH, True, 5, 1, 0),
+            (BOTH[::-1], True, 5, 1, 0),
+            (["default"], False, 4, 2, 0),
+        ],
+    )
+    def test_an_inner_block_that_rolls_back_in_only_one_database_raises_an_alarm(
+        outlast_cluster, booking, caplog, savepoints, fails, seats_left, payments, alarms
+    ):
+        with atomic(*BOTH) as tx:
+            Payment.objects.create(order="before", cents=1)
+            with suppress(ZeroDivisionError), ExitStack() as blocks:
+                for alias in savepoints:
+                    blocks.enter_context(transaction.atomic(using=alias))
+                Show.objects.update(free_seats=4)
+                Payment.objects.get_or_create(order="inside", cents=1)  # has a savepoint of its own
+                if fails:
+                    raise ZeroDivisionError
+        outlast_cluster.settle()
+        assert (Show.objects.get().free_seats, Payment.objects.count()) == (seats_left, payments)
+        assert caplog.text.count(f"ALARM: {tx.gid} has committed writes") == alarms
+
+    def test_an_inner_block_may_read_another_database_before_it_rolls_back(outlast_cluster, booking, caplog):
+        with atomic(*BOTH):
+            Payment.objects.create(order="before", cents=1)
+            with transaction.atomic():
+                Show.objects.update(free_seats=Payment.objects.count())
+                transaction.set_rollback(True)
+            Payment.objects.create(order="after", cents=1)
+        assert "ALARM" not in caplog.text
+
+
 if connection.vendor == "postgresql":
+
+    @pytest.mark.django_db(databases=BOTH, transaction=True)
+    def test_a_check_reports_prepared_branches_that_could_block_a_migration(monkeypatch):
+        def warnings():
+            return [each.obj for each in checks.run_checks(databases=BOTH) if each.id == "outlast.W005"]
+
+        monkeypatch.setattr("outlast.participants.django.checks._OVERDUE_AFTER_S", 0)
+        with connection.cursor() as cursor:
+            cursor.execute("BEGIN; PREPARE TRANSACTION 'outlast:checked-1-1:seats'")
+            try:
+                assert warnings() == ["default"]
+                monkeypatch.setattr("outlast.participants.django.checks._OVERDUE_AFTER_S", 3600)
+                assert warnings() == []
+            finally:
+                cursor.execute("ROLLBACK PREPARED 'outlast:checked-1-1:seats'")
 
     def test_atomic_works_with_an_assumed_role(outlast_cluster, booking, monkeypatch):
         role = "pg_database_owner"
