@@ -366,7 +366,7 @@ def _certificate_advice(verify_code: int | None) -> str:
     if verify_code in BAD_EXTENSIONS:
         return f'{STRICT_CHECKS}. See "Requirements for certificates" in `outlast help SECURITY`'
     return (
-        "specify the CA to trust: --ca for nodes, --participant-ca for participants. If an "
+        "specify the CA to trust: --ca for nodes, or --participant-ca if this command calls a participant. If an "
         "intermediate CA issued the certificate, append that CA's certificate to the server's certificate file"
     )
 

@@ -154,6 +154,7 @@ CREDENTIALS: Final[Shape] = {
     "needs_restart": [printable],
     "client_cas": [printable],
     "node_cas?": [printable],
+    "api_cas?": [printable],
     "participant_cas?": [printable],
     "edited_settings": [lambda value: isinstance(value, str)],
     "config_error": lambda value: value is None or isinstance(value, str),

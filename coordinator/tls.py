@@ -361,15 +361,22 @@ class Tls:
         uses: list[tuple[str, ssl.SSLContext | None, ssl.SSLContext | None, str | None]] = []
         if len(self.config.nodes) > 1:
             uses.append(("certificate", self.raft_server, self.raft_client, None))
-        if files.trusted is not None:
+        if files.trusted is not None or len(self.config.nodes) > 1:  # a single node never calls its own API
             name = "certificate" if files.api_certificate is None else "api_certificate"
             uses.append((name, self.api_server, self.api_client, split_address(self.config.me.api, "api")[0]))
         for name, server, client, host in uses:
             if server and client and (error := handshake_error(server, client, host)):
+                failure = f"tls.{name}: connections with {getattr(files, name)} fail ({error})"
+                if host and files.trusted is None:
+                    return (
+                        f"{failure}, so followers cannot forward requests to this node when it is the leader. If the "
+                        "certificate's CA is not in the system trust store, set tls.api_ca on every node, and restart "
+                        "the nodes one at a time. Otherwise, make sure that the file includes the intermediate CAs"
+                    )
                 usages = "serverAuth" if host else "serverAuth and clientAuth"
                 return (
-                    f"tls.{name}: connections with {getattr(files, name)} fail ({error}). The certificate and its CA "
-                    'must meet the "Requirements for certificates" in `outlast help SECURITY`. For example, the '
+                    f"{failure}. The certificate and its CA must meet the "
+                    '"Requirements for certificates" in `outlast help SECURITY`. For example, the '
                     f"certificate must allow {usages}, and its file must include any intermediate CA that issued it"
                 )
         return None

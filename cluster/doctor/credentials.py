@@ -13,6 +13,7 @@ Loaded = Mapping[str, Mapping[str, Any]]
 """Each node's response to `GET /v1/credentials`, by node id."""
 
 _PATIENCE_S: Final = 5.0
+_MOST_FINGERPRINTS: Final = 5
 _EVERY_NODE: Final = "to every node, send each of them SIGHUP, and check their logs"
 
 
@@ -41,6 +42,7 @@ def judge(said: Sequence[Mapping[str, Any]], loaded: Loaded, participants: Itera
         yield from _next_start(f"node {says['node']}", loaded.get(says["node"], {}))
     yield from _callers(said)
     yield from _node_authorities(loaded)
+    yield from _api_authorities(loaded)
     yield from _client_authorities(loaded)
     yield from _participant_authorities(loaded)
     comparable = _with_same_secret(said, loaded)
@@ -111,7 +113,8 @@ def _unapplied(says: Mapping[str, Any], loaded: Mapping[str, Any]) -> Iterable[F
             Severity.CRITICAL,
             "certificate_unusable",
             error,
-            "replace the certificate, and send SIGHUP. Until then, restart no node, because it may fail to reconnect",
+            "fix the cause, and send SIGHUP if you replace a file. If the error is in tls.certificate, restart no node "
+            "until then, because it may fail to reconnect",
         )
     if says.get("reload_failed"):
         yield finding(
@@ -181,6 +184,18 @@ def _node_authorities(loaded: Loaded) -> Iterable[Finding]:
         )
 
 
+def _api_authorities(loaded: Loaded) -> Iterable[Finding]:
+    if trusted := _differing_cas(loaded, "api_cas"):
+        yield finding(
+            "cluster",
+            Severity.WARNING,
+            "api_cas_differ",
+            "the nodes trust different CAs for each other's API certificates, so a follower may be unable to forward "
+            f"requests to the leader. Fingerprints: {_listed(trusted)}",
+            "give all nodes the same tls.api_ca. SIGHUP is enough to add a CA; other changes need a restart",
+        )
+
+
 def _client_authorities(loaded: Loaded) -> Iterable[Finding]:
     if trusted := _differing_cas(loaded, "client_cas"):
         yield finding(
@@ -207,8 +222,17 @@ def _participant_authorities(loaded: Loaded) -> Iterable[Finding]:
 
 def _differing_cas(loaded: Loaded, field: str) -> dict[str, str]:
     """Each node's fingerprints in `field`, or nothing if all nodes agree."""
-    trusted = {node: ", ".join(each[field]) or "none" for node, each in loaded.items() if field in each}
-    return trusted if len(set(trusted.values())) > 1 else {}
+    trusted = {node: frozenset(each[field]) for node, each in loaded.items() if field in each}
+    if len(set(trusted.values())) <= 1:
+        return {}
+    return {node: _abridged(own, frozenset.intersection(*trusted.values())) for node, own in trusted.items()}
+
+
+def _abridged(own: frozenset[str], shared: frozenset[str]) -> str:
+    """Lists a node's fingerprints, starting with those that some node lacks. A system's bundle has over a hundred."""
+    ordered = sorted(own, key=lambda each: (each in shared, each))
+    omitted = len(ordered) - _MOST_FINGERPRINTS
+    return (", ".join(ordered[:_MOST_FINGERPRINTS]) or "none") + (f" and {omitted} more" if omitted > 0 else "")
 
 
 def judge_issuers(loaded: Loaded, certificates: Iterable[Expiry]) -> Iterable[Finding]:

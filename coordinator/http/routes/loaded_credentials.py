@@ -23,6 +23,7 @@ class LoadedCredentials(RouteGroup):
             **self._credentials.fingerprints(),
             "client_cas": self._tls.fingerprints("tls.client_ca"),
             "node_cas": self._tls.fingerprints("tls.ca"),
+            "api_cas": self._tls.fingerprints("tls.api_ca"),
             "participant_cas": self._tls.fingerprints("participants.ca"),
             "certificate_error": self._tls.rejection(),
         }

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from outlast.cluster.doctor import cluster as doctor
+from outlast.cluster.doctor import credentials
 from outlast.cluster.doctor.findings import Report
 from outlast.cluster.http_client import Caller
 from outlast.cluster.local.cluster import LocalCluster
@@ -27,6 +28,7 @@ NEW = "another-token-of-sixteen"
 SECRET = "0123456789abcdef"
 CODES = {"tokens_differ", "participant_tokens_differ", "callers_differ", "reload_needed", "restart_needed"}
 CODES |= {"config_invalid", "files_missing", "client_cas_differ", "node_cas_differ", "participant_cas_differ"}
+CODES |= {"api_cas_differ", "certificate_unusable"}
 
 
 def write(path, *lines):
@@ -227,6 +229,32 @@ async def test_a_node_without_client_ca(tmp_path):
         (finding,) = await examine(one.me.url, TOKEN, site.pki.ca)
     assert finding.code == "client_cas_differ"
     assert re.search("n1 has [0-9a-f]{8}; n2 has none", finding.what)
+
+
+@pytest.mark.parametrize("has_api_ca", [(False, False), (True, False), (True, True)])
+async def test_an_api_certificate_from_a_private_ca_needs_api_ca_on_every_node(tmp_path, caplog, has_api_ca):
+    site, replicas = Site(tmp_path), Replicas(nodes=("n1", "n2"))
+    private = Pki(tmp_path / "private")
+    pair = private.participant("api")
+    shown = {"api_certificate": pair.certificate, "api_key": pair.key}
+    one, two = (
+        replace(config, tls=replace(config.tls, **shown, api_ca=private.ca if is_set else None))
+        for config, is_set in zip(map(site.config, configs(("n1", "n2", "n3"))[:2]), has_api_ca, strict=True)
+    )
+    async with running(one, replicas.logs["n1"], ready=False), running(two, replicas.logs["n2"], ready=False):
+        findings = await examine(one.me.url, TOKEN, private.ca)
+    unusable = [each for each in findings if each.code == "certificate_unusable"]
+    assert len(unusable) == has_api_ca.count(False)
+    assert all("set tls.api_ca" in each.what for each in unusable)
+    assert ("set tls.api_ca" in caplog.text) == bool(unusable)
+    assert any(each.code == "api_cas_differ" for each in findings) == (has_api_ca == (True, False))
+
+
+def test_a_bundle_of_cas_is_abridged_to_the_ones_that_differ():
+    bundle = [f"{number:08x}" for number in range(140)]
+    loaded = {"n1": {"api_cas": [*bundle, "ffffffff"]}, "n2": {"api_cas": bundle}}
+    (finding,) = credentials.judge([], loaded, [])
+    assert re.search("n1 has ffffffff(, [0-9]{8}){4} and 136 more; n2 has [0-9, ]+ and 135 more$", finding.what)
 
 
 @pytest.fixture
