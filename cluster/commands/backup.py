@@ -273,7 +273,11 @@ def restore_arguments(command: argparse.ArgumentParser) -> None:
     )
     command.add_argument("file", type=a_path, nargs="?", metavar="FILE", help="a file created by `outlast backup`")
     command.add_argument("--status", action="store_true", help="only show the progress of the reconciliation")
-    command.add_argument("--without", metavar="NAME", help="stop waiting for a participant that is permanently gone")
+    command.add_argument(
+        "--without",
+        metavar="NAME",
+        help="stop waiting for a participant that is permanently gone, or cannot report what it has committed",
+    )
     command.add_argument(
         "--above-epoch",
         type=a_count,
@@ -483,6 +487,13 @@ def status_lines(found: dict[str, Any]) -> Iterator[str]:
     for name, view in found["participants"].items():
         if view["trouble"] or view["can_tell"] is False:
             yield f"  {name}: {view['trouble'] or 'cannot report what it has committed'}"
+    if found["prepared"] and any(
+        view["can_tell"] is False and name not in found["without"] for name, view in found["participants"].items()
+    ):
+        yield (
+            "  --without can abort the prepared transactions, even if such a participant has committed one of their "
+            'branches. First follow "Custom participants" in `outlast help BACKUP`'
+        )
     if found["without"]:
         yield f"  excluded: {', '.join(found['without'])}"
 
@@ -493,6 +504,7 @@ def _still_open(found: dict[str, Any]) -> int:
         f"the backup is restored, but the reconciliation is still waiting for {names}. It continues in the "
         "background; check it with `outlast restore --status`. Start the participants that are down, and register the "
         "new URL of any that have moved. Excluding a participant can leave transactions half done, so use --without "
-        "only if its database is lost, or if it is a custom participant that cannot report its records",
+        "only if its database is lost. For a participant that cannot report its records, follow "
+        '"Custom participants" in `outlast help BACKUP`',
         UNKNOWN,
     )

@@ -11,7 +11,8 @@ record of a branch only below the floor, once the transaction has ended. It foll
     all hold it prepared            if the backup has the transaction: commit, by the rules of two-phase commit
                                     if not: abort, because its other participants are unknown
     a participant does not answer   wait, unless another answer settles it or the operator excludes the participant
-    a participant cannot tell       if the backup has the transaction: send the prepare, which is answered as before
+    a participant cannot tell       if the backup has the transaction: send the prepare, which is answered as before,
+                                        unless no branch is prepared: then it may have ended, and leaves the ledger
                                     if not: wait, because the participant may have committed
 
 In the two "if not" cases, a commit that a client was told of may become an abort or stay open, because its decision was
@@ -118,7 +119,7 @@ def decide_unknown(
         return _found(gid, Decision.ABORT, "a participant has aborted it", owed, ("prepared", "aborted"))
     if waiting := _unheard(told, without):
         return Wait(names=waiting)
-    reason = "its decision was lost, and no participant has committed it"
+    reason = "its decision was lost, and no participant reported a commit"
     abort = _found(gid, Decision.ABORT, reason, found, ("prepared",))
     return with_caveat(abort if is_fenced else _with_floor_caveat(abort, told), without)
 
@@ -146,8 +147,8 @@ def with_caveat(judgement: Judgement, without: AbstractSet[str]) -> Judgement:
 def _unheard(told: Mapping[str, ParticipantRecords | None], without: AbstractSet[str]) -> tuple[str, ...]:
     """The participants whose records are still needed.
 
-    That includes one that lists only prepared branches, even if it lists a branch of this transaction: it may have
-    committed another branch of it.
+    A participant that lists only prepared branches is always included, because it may have committed another branch of
+    this transaction.
     """
     return tuple(name for name, each in told.items() if name not in without and (each is None or not each.can_tell))
 
@@ -263,6 +264,9 @@ def decide_copied(
         return Reconciled(gid=txn.gid, reason="it ended after the backup was taken, and its outcome is unknown")
     if excluded:
         return replace(_aborted(txn, f"not known to be prepared everywhere, because {EXCLUDED}"), hazard=True)
+    if mute and "prepared" not in states.values():
+        # A participant that has dropped its record of a commit would refuse a repeated prepare, as after an abort.
+        return Reconciled(gid=txn.gid, reason="no branch is prepared, and a participant cannot report the outcome")
     if mute:
         return Release()
     return Reconciled(gid=txn.gid, decision=Decision.COMMIT, votes=_votes(states))

@@ -113,6 +113,9 @@ def test_rules_for_a_transaction_that_the_backup_lacks(told, wanted):
         ((PREPARED, SILENT), "wait p1"),
         ((ENDED, SILENT), "wait p1"),
         ((PREPARED, MUTE), "release"),
+        ((replace(PREPARED, can_tell=False), MUTE), "release"),
+        ((MUTE, MUTE), "forgotten"),  # after a commit whose records were dropped, both would refuse to prepare
+        ((READ_ONLY, MUTE), "forgotten"),
         ((NOTHING, MUTE), "abort"),
     ],
 )
