@@ -135,8 +135,9 @@ def _atomic(aliases: Sequence[str], options: dict[str, Any]) -> Iterator[SyncTra
                 "operations and pass their calls to client.submit(), or use PostgreSQL, MariaDB or MySQL"
             )
     options.setdefault("participants", list(dict.fromkeys(config.service.name for config in configs.values())))
-    rollbacks = PartialRollbacks()
-    with _current().transaction(**options) as transaction, ExitStack() as branches:
+    rollbacks = PartialRollbacks(aliases)
+    with ExitStack() as afterwards, _current().transaction(**options) as transaction, ExitStack() as branches:
+        afterwards.callback(rollbacks.report, transaction)  # even if a commit hook raises an exception
         for alias, config in configs.items():
             schema = config.schema if connections[alias].vendor == "postgresql" else "public"
             branches.enter_context(transaction.enlist(config.service.name, connections[alias], schema=schema))
@@ -144,7 +145,6 @@ def _atomic(aliases: Sequence[str], options: dict[str, Any]) -> Iterator[SyncTra
         yield transaction
         for alias in configs:
             _leave_assumed_role(connections[alias])
-    rollbacks.report(transaction.gid)
 
 
 def _leave_assumed_role(connection: Any) -> None:

@@ -4,7 +4,8 @@ A hook belongs to one attempt at the work, and not to its branch: the attempt ma
 in another process, commits. The code that ends a transaction therefore collects the hooks of that transaction alone,
 and passes them on only if it has succeeded. Where nobody collects them, as in a sandbox, they never run.
 
-Hooks are kept in memory, so they run at most once. A crash or a lost connection around the commit loses them.
+Hooks are kept in memory, so they run at most once. A restart before the decision loses them, and so does a crash or
+a lost connection around the commit.
 """
 
 import asyncio
@@ -74,7 +75,8 @@ class CommitHooks:
         self.held: dict[BranchId, list[Hook]] = {}
         """The hooks of the branches that this process has prepared or recovered."""
         self._threads = ThreadPool("outlast-on-commit", THREADS)
-        self._running: set[asyncio.Future[None]] = set()
+        self._running: dict[asyncio.Future[None], Sequence[BranchId]] = {}
+        """Each unfinished hook, with the branches of the batch that it came from."""
 
     def recovered(self, branches: Sequence[InDoubt], hooks: list[Hook]) -> None:
         """Gives `hooks` to the branches that were found prepared at startup, whose own hooks are lost."""
@@ -95,20 +97,24 @@ class CommitHooks:
                 elif kind is Abort:
                     self.held.pop(key, None)
         if due:
-            await self._run(due)
+            await self._run(due, [envelope.id for envelope in batch])
 
     async def ended_elsewhere(self, key: BranchId, *, committed: bool) -> None:
         """Runs or drops the hooks of a branch whose decision went to another process."""
         hooks = self.held.pop(key, None)
         if hooks and committed:
-            await self._run(hooks)
+            await self._run(hooks, [key])
 
     async def close(self) -> None:
         """Waits for the hooks that are due."""
         if self._running:
             await asyncio.wait(self._running, timeout=CLOSE_WITHIN_S)
         if self._running:
-            _log.warning("stopping with %d on_commit hooks unfinished; they are not retried", len(self._running))
+            _log.warning(
+                "stopping with %d on_commit hooks unfinished; they are not retried. Check these branches: %s",
+                len(self._running),
+                ", ".join(sorted({key.idempotency_key for keys in self._running.values() for key in keys})),
+            )
         if self.held:
             _log.warning(
                 "stopping before the decision on these prepared branches, so their on_commit hooks will not run even "
@@ -117,14 +123,14 @@ class CommitHooks:
             )
         self._threads.shutdown(wait=False)
 
-    async def _run(self, hooks: Sequence[Hook]) -> None:
+    async def _run(self, hooks: Sequence[Hook], branches: Sequence[BranchId]) -> None:
         if len(self._running) >= BACKLOG_LIMIT:
             _log.error("ALARM: dropping on_commit hooks, because %d earlier hooks have not finished", BACKLOG_LIMIT)
             return
         started = [asyncio.get_running_loop().run_in_executor(self._threads, _logged, hook) for hook in hooks]
         for each in started:
-            self._running.add(each)
-            each.add_done_callback(self._running.discard)
+            self._running[each] = branches
+            each.add_done_callback(self._running.pop)
         await asyncio.wait(started, timeout=WAIT_S)
 
 

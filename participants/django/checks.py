@@ -103,9 +103,9 @@ def _check_prepared(connection: Any) -> Iterator[Any]:
     )
     if overdue:
         yield checks.Warning(
-            f"this database has branches ({overdue}) that have been prepared for more than {_OVERDUE_AFTER_S} seconds,"
-            " and a migration may wait for their locks",
-            hint="Keep 'python manage.py outlast_serve' running while you migrate, because it ends these branches.",
+            f"a migration may wait for the locks of branches that have been prepared for more than {_OVERDUE_AFTER_S}"
+            f" seconds ({overdue} found)",
+            hint="Start 'python manage.py outlast_serve' if it is not running. It commits or rolls back the branches.",
             obj=connection.alias,
             id="outlast.W005",
         )

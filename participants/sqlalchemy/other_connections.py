@@ -68,7 +68,7 @@ def _check(connection: Connection, _sql: object, _rows: object, _row: object, _o
             "%r is enlisted in a transaction, but this write used another of its connections, so an abort will "
             "not undo the write, and the transaction's commit will not save it. Use the session that `enlist` returns, "
             "or enlist your own session instead of the engine. %s. If the write is meant to be independent, use a "
-            "separate engine for it. This warning is logged at most once a minute",
+            "separate engine for it. This warning is logged at most once a minute for each engine",
             engine,
             _FLASK_ADVICE,
             stack_info=True,

@@ -219,6 +219,43 @@ if not ON_SQLITE:
         assert (Show.objects.get().free_seats, Payment.objects.count()) == (seats_left, payments)
         assert caplog.text.count(f"ALARM: {tx.gid} has committed writes") == alarms
 
+    @pytest.mark.parametrize(
+        ("savepoints", "fails", "payments", "alarms"),
+        [(["default"], True, 1, 1), (["default"], False, 1, 0), (BOTH, True, 0, 0), (BOTH[::-1], True, 0, 0)],
+    )
+    def test_an_inner_block_on_a_default_database_that_is_not_enlisted(
+        outlast_cluster, caplog, savepoints, fails, payments, alarms
+    ):
+        with atomic("billing"), suppress(ZeroDivisionError), ExitStack() as blocks:
+            for alias in savepoints:
+                blocks.enter_context(transaction.atomic(using=alias))
+            Payment.objects.create(order="inside", cents=1)
+            if fails:
+                raise ZeroDivisionError
+        outlast_cluster.settle()
+        assert (Payment.objects.count(), caplog.text.count("has committed writes")) == (payments, alarms)
+
+    @pytest.mark.parametrize("commits", [True, False])
+    def test_a_partial_rollback_is_reported_after_a_failed_hook_but_not_after_an_abort(
+        outlast_cluster, caplog, commits
+    ):
+        with suppress(ZeroDivisionError), atomic(*BOTH):
+            transaction.on_commit(lambda: 1 / 0)
+            with transaction.atomic():
+                Payment.objects.create(order="inside", cents=1)
+                transaction.set_rollback(True)
+            if not commits:
+                raise ZeroDivisionError
+        assert ("has committed writes" in caplog.text) == commits
+
+    def test_a_write_that_a_raw_savepoint_has_undone_raises_no_alarm(outlast_cluster, caplog):
+        with atomic(*BOTH), transaction.atomic(), connections["billing"].cursor() as cursor:
+            cursor.execute("savepoint own")
+            Payment.objects.create(order="inside", cents=1)
+            cursor.execute("rollback to own")
+            transaction.set_rollback(True)
+        assert "ALARM" not in caplog.text
+
     def test_an_inner_block_may_read_another_database_before_it_rolls_back(outlast_cluster, booking, caplog):
         with atomic(*BOTH):
             Payment.objects.create(order="before", cents=1)
