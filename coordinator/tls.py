@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Final
 
 lazy from cryptography import x509
 lazy from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -46,6 +47,11 @@ from .serving.tls import (
 lazy from .reading.certificate_errors import UNREADABLE
 
 _log = logging.getLogger(__name__)
+
+_REQUIREMENTS: Final = (
+    'The certificate and its CA must meet the "Requirements for certificates" in `outlast help SECURITY`. For example, '
+    "the certificate must allow {usages}, and its file must include any intermediate CA that issued it"
+)
 
 
 # ------------------------------------------------------------------------------------------------ identities
@@ -355,36 +361,44 @@ class Tls:
 
     def rejection(self) -> str | None:
         """Why a node with the same CAs would reject this node's certificates, or None if it would accept them."""
-        files = self.config.tls
-        if files is None:
-            return None
-        uses: list[tuple[str, ssl.SSLContext | None, ssl.SSLContext | None, str | None]] = []
-        if len(self.config.nodes) > 1:
-            uses.append(("certificate", self.raft_server, self.raft_client, None))
-        if files.trusted is not None or len(self.config.nodes) > 1:  # a single node never calls its own API
-            name = "certificate" if files.api_certificate is None else "api_certificate"
-            uses.append((name, self.api_server, self.api_client, split_address(self.config.me.api, "api")[0]))
-        for name, server, client, host in uses:
-            if server and client and (error := handshake_error(server, client, host)):
-                failure = f"tls.{name}: connections with {getattr(files, name)} fail ({error})"
-                if host and files.trusted is None:
-                    return (
-                        f"{failure}, so followers cannot forward requests to this node when it is the leader. If the "
-                        "certificate's CA is not in the system trust store, set tls.api_ca on every node, and restart "
-                        "the nodes one at a time. Otherwise, make sure that the file includes the intermediate CAs"
-                    )
-                usages = "serverAuth" if host else "serverAuth and clientAuth"
-                return (
-                    f"{failure}. The certificate and its CA must meet the "
-                    '"Requirements for certificates" in `outlast help SECURITY`. For example, the '
-                    f"certificate must allow {usages}, and its file must include any intermediate CA that issued it"
-                )
+        return self._raft_rejection() or self._api_rejection()
+
+    def _raft_rejection(self) -> str | None:
+        files, server, client = self.config.tls, self.raft_server, self.raft_client
+        if files and server and client and len(self.config.nodes) > 1 and (error := handshake_error(server, client)):
+            return (
+                f"tls.certificate: connections with {files.certificate} fail ({error}). "
+                f"{_REQUIREMENTS.format(usages='serverAuth and clientAuth')}"
+            )
         return None
+
+    def _api_rejection(self) -> str | None:
+        files, server, client = self.config.tls, self.api_server, self.api_client
+        if files is None or server is None or client is None:
+            return None
+        if files.trusted is None and len(self.config.nodes) == 1:
+            return None  # a single node never calls its own API, and its clients may trust any CA
+        if not (error := handshake_error(server, client, split_address(self.config.me.api, "api")[0])):
+            return None
+        name = "certificate" if files.api_certificate is None else "api_certificate"
+        failure = f"tls.{name}: connections with {getattr(files, name)} fail ({error})"
+        if files.trusted is None:
+            failure += (
+                ", so followers cannot forward requests to this node when it is the leader. If the certificate's CA is "
+                "not in the system trust store, set tls.api_ca on every node, and restart the nodes one at a time"
+            )
+        elif files.api_ca is not None and files.api_certificate is None:
+            failure = (
+                f"tls.api_ca: {files.api_ca} cannot verify {files.certificate} ({error}), which the API presents "
+                f"because tls.api_certificate is not set. Make sure that the file includes the CA from {files.ca}"
+            )
+        return f"{failure}. {_REQUIREMENTS.format(usages='serverAuth')}"
 
     def _require_replaceable_by(self, new: Tls) -> None:
         # Open connections would hide a bad certificate until the nodes restart, and then cut off one after the other.
-        if (rejection := new.rejection()) is not None and self.rejection() is None:
-            raise ConfigError(rejection)
+        for rejection_of in (Tls._raft_rejection, Tls._api_rejection):
+            if (rejection := rejection_of(new)) is not None and rejection_of(self) is None:
+                raise ConfigError(rejection)
         for setting, loaded in self.presented.items():
             try:
                 require_replaceable(loaded, _files(self.config)[setting])
@@ -411,6 +425,8 @@ class Tls:
                 _trust(self.api_server, files.client_ca)
             if files.trusted is not None:
                 _trust(self.api_client, files.trusted)
+            else:
+                self.api_client.load_default_certs()
         if self.participants is not None:
             if ours.ca is not None:
                 _trust(self.participants, ours.ca)

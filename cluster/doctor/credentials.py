@@ -108,14 +108,10 @@ def _with_same_secret(said: Sequence[Mapping[str, Any]], loaded: Loaded) -> Load
 def _unapplied(says: Mapping[str, Any], loaded: Mapping[str, Any]) -> Iterable[Finding]:
     where = f"node {says['node']}"
     if error := loaded.get("certificate_error"):
-        yield finding(
-            where,
-            Severity.CRITICAL,
-            "certificate_unusable",
-            error,
-            "fix the cause, and send SIGHUP if you replace a file. If the error is in tls.certificate, restart no node "
-            "until then, because it may fail to reconnect",
-        )
+        todo = "correct the certificate or the setting that the error names. After you replace a file, send SIGHUP"
+        if error.startswith("tls.certificate:"):
+            todo += ". Until then, restart no node, because it may fail to reconnect"
+        yield finding(where, Severity.CRITICAL, "certificate_unusable", error, todo)
     if says.get("reload_failed"):
         yield finding(
             where,
@@ -192,7 +188,8 @@ def _api_authorities(loaded: Loaded) -> Iterable[Finding]:
             "api_cas_differ",
             "the nodes trust different CAs for each other's API certificates, so a follower may be unable to forward "
             f"requests to the leader. Fingerprints: {_listed(trusted)}",
-            "give all nodes the same tls.api_ca. SIGHUP is enough to add a CA; other changes need a restart",
+            "give all nodes the same tls.api_ca. If you add a CA to that file, send SIGHUP. If you add the setting or "
+            "remove a CA, restart the node",
         )
 
 

@@ -146,7 +146,7 @@ function results(txn) {
       make("strong", {}, branch.branch), " ",
       branch.reason && make("span", { class: "reason" }, withException(branch.reason, branch.exception)),
       branch.result !== undefined && make("pre", {}, written(branch.result)),
-      branch.resolved && make("p", {}, `At ${clock(branch.resolved.at)}, an operator recorded that `
+      branch.resolved && make("p", {}, `An operator resolved this manually at ${clock(branch.resolved.at)}: `
         + `${resolvedStates(txn, branch.branch)[branch.resolved.outcome]}. ${branch.resolved.note ?? ""}`))));
 }
 

@@ -115,6 +115,38 @@ def test_a_reload_is_refused_if_openssl_would_keep_the_old_type_of_key(tmp_path)
         participant_tls.reload(participant, settings)
 
 
+def test_an_untrusted_api_certificate_does_not_let_a_reload_accept_a_bad_node_certificate(tmp_path):
+    (tmp_path / "api").mkdir()
+    api = install(tmp_path / "api", [Issued("n1", ROOT)]).tls
+    config = install(tmp_path, [Issued("n1", ROOT)])
+    node = Tls.load(replace(config, tls=replace(config.tls, api_certificate=api.certificate, api_key=api.key)))
+    assert "set tls.api_ca" in node.rejection()
+
+    install(tmp_path, [Issued("n1", ROOT, server_only=True)])
+    with pytest.raises(ConfigError, match="must allow serverAuth and clientAuth"):
+        node.reload()
+
+
+def test_a_reload_picks_up_a_ca_that_was_added_to_the_system_trust_store(tmp_path, monkeypatch):
+    (tmp_path / "api").mkdir()
+    api = install(tmp_path / "api", [Issued("n1", TEAM)], [TEAM]).tls
+    monkeypatch.setenv("SSL_CERT_FILE", str(api.ca))
+    config = install(tmp_path, [Issued("n1", ROOT)])
+    node = Tls.load(replace(config, tls=replace(config.tls, api_certificate=api.certificate, api_key=api.key)))
+    assert node.rejection() is None
+
+    install(tmp_path / "api", [Issued("n1", SIBLING)], [TEAM, SIBLING])
+    node.reload()
+    assert node.rejection() is None
+
+
+def test_an_api_ca_without_the_ca_of_the_node_certificate_is_blamed(tmp_path):
+    (tmp_path / "api").mkdir()
+    api = install(tmp_path / "api", [Issued("n1", TEAM)], [TEAM]).tls
+    config = install(tmp_path, [Issued("n1", ROOT)])
+    assert Tls.load(replace(config, tls=replace(config.tls, api_ca=api.ca))).rejection().startswith("tls.api_ca: ")
+
+
 def test_an_intermediate_can_be_trusted_without_its_siblings(tmp_path):
     ours = Tls.load(install(tmp_path, [Issued("n1", TEAM), TEAM], [TEAM]))
     assert ours.rejection() is None
