@@ -491,7 +491,7 @@ def status_lines(found: dict[str, Any]) -> Iterator[str]:
         view["can_tell"] is False and name not in found["without"] for name, view in found["participants"].items()
     ):
         yield (
-            "  --without can abort the prepared transactions, even if such a participant has committed one of their "
+            "  --without can abort a prepared transaction even if the excluded participant has committed one of its "
             'branches. First follow "Custom participants" in `outlast help BACKUP`'
         )
     if found["without"]:

@@ -101,6 +101,7 @@ class ParticipantQueries:
             answers[gid] = ParticipantRecords(
                 branches=tuple((row.branch, row.state) for row in mine if row.step is None),
                 can_tell=body.get("known") is True,
+                may_omit_prepared=body.get("total", len(rows)) != len(rows) or body.get("working", 0) != 0,
                 ended=bound is not None and parsed is not None and parsed.number < bound.number,
                 steps=tuple(row.step for row in mine if row.step is not None),
                 tells_steps=body.get("steps") is True,

@@ -11,9 +11,9 @@ record of a branch only below the floor, once the transaction has ended. It foll
     all hold it prepared            if the backup has the transaction: commit, by the rules of two-phase commit
                                     if not: abort, because its other participants are unknown
     a participant does not answer   wait, unless another answer settles it or the operator excludes the participant
-    a participant cannot tell       if the backup has the transaction: send the prepare, which is answered as before,
-                                        unless no branch is prepared: then it may have ended, and leaves the ledger
+    a participant cannot tell       if the backup has the transaction: send the prepare, which is answered as before
                                     if not: wait, because the participant may have committed
+        and no branch is prepared   the outcome is unknown, and the transaction leaves the ledger (410)
 
 In the two "if not" cases, a commit that a client was told of may become an abort or stay open, because its decision was
 lost. `docs/BACKUP.md` explains this to operators. Sagas have their own rules (`reconcile_sagas.py`).
@@ -49,6 +49,7 @@ class ParticipantRecords:
 
     branches: the name and state of each branch on record.
     can_tell: whether the participant lists all its records, and not only prepared branches.
+    may_omit_prepared: the participant has truncated its list, or is still working on a branch.
     ended: whether the transaction is below the participant's floor, so that a record may have been dropped.
     steps, tells_steps, saga_ended: the equivalents of those three fields for a saga.
     tells_ended: the participant reports which sagas have ended. Otherwise it may have dropped any record of a step.
@@ -57,6 +58,7 @@ class ParticipantRecords:
 
     branches: tuple[tuple[str, str], ...] = ()
     can_tell: bool = True
+    may_omit_prepared: bool = False
     ended: bool = False
     steps: tuple[RecordedStep, ...] = ()
     tells_steps: bool = True
@@ -264,7 +266,8 @@ def decide_copied(
         return Reconciled(gid=txn.gid, reason="it ended after the backup was taken, and its outcome is unknown")
     if excluded:
         return replace(_aborted(txn, f"not known to be prepared everywhere, because {EXCLUDED}"), hazard=True)
-    if mute and "prepared" not in states.values():
+    may_be_prepared = "prepared" in states.values() or any(each and each.may_omit_prepared for each in told.values())
+    if mute and not may_be_prepared:
         # A participant that has dropped its record of a commit would refuse a repeated prepare, as after an abort.
         return Reconciled(gid=txn.gid, reason="no branch is prepared, and a participant cannot report the outcome")
     if mute:

@@ -116,6 +116,7 @@ def test_rules_for_a_transaction_that_the_backup_lacks(told, wanted):
         ((replace(PREPARED, can_tell=False), MUTE), "release"),
         ((MUTE, MUTE), "forgotten"),  # after a commit whose records were dropped, both would refuse to prepare
         ((READ_ONLY, MUTE), "forgotten"),
+        ((MUTE, replace(MUTE, may_omit_prepared=True)), "release"),
         ((NOTHING, MUTE), "abort"),
     ],
 )
