@@ -390,7 +390,8 @@ class Tls:
         elif files.api_ca is not None and files.api_certificate is None:
             failure = (
                 f"tls.api_ca: {files.api_ca} cannot verify {files.certificate} ({error}), which the API presents "
-                f"because tls.api_certificate is not set. Make sure that the file includes the CA from {files.ca}"
+                f"because tls.api_certificate is not set. Make sure that {files.api_ca} includes the CA from "
+                f"{files.ca}"
             )
         return f"{failure}. {_REQUIREMENTS.format(usages='serverAuth')}"
 

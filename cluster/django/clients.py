@@ -7,7 +7,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, cast
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.transaction import TransactionManagementError
 
 from outlast.coordinator.client import Saga
@@ -137,12 +137,13 @@ def _atomic(aliases: Sequence[str], options: dict[str, Any]) -> Iterator[SyncTra
     options.setdefault("participants", list(dict.fromkeys(config.service.name for config in configs.values())))
     rollbacks = PartialRollbacks(aliases)
     with ExitStack() as afterwards, _current().transaction(**options) as transaction, ExitStack() as branches:
-        afterwards.callback(rollbacks.report, transaction)  # even if a commit hook raises an exception
         for alias, config in configs.items():
             schema = config.schema if connections[alias].vendor == "postgresql" else "public"
             branches.enter_context(transaction.enlist(config.service.name, connections[alias], schema=schema))
+        for alias in {*configs, DEFAULT_DB_ALIAS}:
             branches.enter_context(connections[alias].execute_wrapper(rollbacks))
         yield transaction
+        afterwards.callback(rollbacks.report, transaction)  # even if a commit hook raises an exception
         for alias in configs:
             _leave_assumed_role(connections[alias])
 

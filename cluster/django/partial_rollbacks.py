@@ -27,9 +27,10 @@ type _Write = tuple[int, str]
 
 
 class PartialRollbacks:
-    """An execute wrapper for the connections `aliases` of one `atomic` block."""
+    """An execute wrapper for the connections `aliases` of one `atomic` block, and for `default`."""
 
     def __init__(self, aliases: Collection[str]) -> None:
+        self._aliases = aliases
         self._default = connections[DEFAULT_DB_ALIAS]
         self._is_default_separate = DEFAULT_DB_ALIAS not in aliases and not self._default.in_atomic_block
         """An inner block without `using` is then a transaction of its own, whose rollback this wrapper does not see."""
@@ -49,7 +50,7 @@ class PartialRollbacks:
         alias = context["connection"].alias
         if isinstance(sql, str) and (found := _SAVEPOINT.fullmatch(sql)):
             self._note_savepoint(alias, found["verb"], found["name"].lower())
-        elif context["cursor"].rowcount != 0 and is_write(sql):
+        elif alias in self._aliases and context["cursor"].rowcount != 0 and is_write(sql):
             self._note_write(alias)
         return result
 

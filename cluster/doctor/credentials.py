@@ -110,7 +110,7 @@ def _unapplied(says: Mapping[str, Any], loaded: Mapping[str, Any]) -> Iterable[F
     if error := loaded.get("certificate_error"):
         todo = "correct the certificate or the setting that the error names. After you replace a file, send SIGHUP"
         if error.startswith("tls.certificate:"):
-            todo += ". Until then, restart no node, because it may fail to reconnect"
+            todo += ". Do not restart any node until the error is fixed, because the node may fail to reconnect"
         yield finding(where, Severity.CRITICAL, "certificate_unusable", error, todo)
     if says.get("reload_failed"):
         yield finding(

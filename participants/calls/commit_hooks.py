@@ -111,7 +111,8 @@ class CommitHooks:
             await asyncio.wait(self._running, timeout=CLOSE_WITHIN_S)
         if self._running:
             _log.warning(
-                "stopping with %d on_commit hooks unfinished; they are not retried. Check these branches: %s",
+                "stopping with %d on_commit hooks unfinished; they are not retried. They belong to some of these "
+                "branches: %s",
                 len(self._running),
                 ", ".join(sorted({key.idempotency_key for keys in self._running.values() for key in keys})),
             )

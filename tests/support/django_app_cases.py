@@ -235,6 +235,12 @@ if not ON_SQLITE:
         outlast_cluster.settle()
         assert (Payment.objects.count(), caplog.text.count("has committed writes")) == (payments, alarms)
 
+    def test_an_inner_block_in_a_request_that_has_a_transaction_on_default(outlast_cluster, caplog):
+        with transaction.atomic(), atomic("billing"), transaction.atomic():
+            Payment.objects.create(order="inside", cents=1)
+            transaction.set_rollback(True)
+        assert caplog.text.count("has committed writes") == 1
+
     @pytest.mark.parametrize("commits", [True, False])
     def test_a_partial_rollback_is_reported_after_a_failed_hook_but_not_after_an_abort(
         outlast_cluster, caplog, commits
